@@ -165,7 +165,7 @@ ORDER: dict[str, str] = {
         transactional tail
     """,
     "recipes": """
-        errors queue_layout arguments local_copy leases jobs _async _sync prometheus
+        errors attempt_log queue_layout arguments local_copy leases jobs _async _sync prometheus
     """,
     "workers": """
         base environment process_setup transport fairness damage worker_state state replica waiting timestamps snapshots

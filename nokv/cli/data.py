@@ -661,17 +661,38 @@ def show_queue(prefix: str, limit: int | None, url: str | None, timeout: float |
 @click.argument("prefix")
 @click.option(
     "--state",
-    type=click.Choice(["ready", "running", "delayed", "retrying", "dead"]),
-    help="Only jobs in this state. Retrying jobs are delayed, too.",
+    type=click.Choice(["ready", "running", "delayed", "retrying", "dead", "finished", "cancelled"]),
+    help="Only jobs in this state. Retrying jobs are delayed, too. The last two states list the kept outcomes.",
 )
 @click.option("--limit", type=click.IntRange(min=1), help="Largest number of jobs.")
+@click.option("--after", metavar="POSITION", help="Continue behind the job that has this position in --json.")
 @_reaching
 def list_jobs(
-    prefix: str, state: JobState | None, limit: int | None, url: str | None, timeout: float | None, as_json: bool
+    prefix: str,
+    state: JobState | None,
+    limit: int | None,
+    after: str | None,
+    url: str | None,
+    timeout: float | None,
+    as_json: bool,
 ) -> None:
-    """Print the jobs with their attempts and last errors, in the order of the queue."""
+    """Print the jobs with their priorities, attempts, last errors and results, in the order of the queue."""
     with _client(url, timeout) as db:
-        queue_reports.print_jobs(db, key_from_argument(prefix, as_hex=False), state, limit, as_json=as_json)
+        queue_reports.print_jobs(db, key_from_argument(prefix, as_hex=False), state, limit, after, as_json=as_json)
+
+
+@queue.command("job")
+@click.argument("prefix")
+@click.argument("job_id", metavar="ID")
+@click.option("--wait", "waits", is_flag=True, help="First wait until the job has ended.")
+@_reaching
+def show_job(prefix: str, job_id: str, waits: bool, url: str | None, timeout: float | None, as_json: bool) -> int:
+    """Print a job of a queue that keeps outcomes, with its attempts and its result; exit code 3 if it is unknown."""
+    with _client(url, timeout) as db:
+        is_found = queue_reports.print_job(
+            db, key_from_argument(prefix, as_hex=False), job_id, waits=waits, as_json=as_json
+        )
+    return EXIT_FINE if is_found else EXIT_DEGRADED
 
 
 @queue.command()
@@ -778,14 +799,28 @@ def schedules(prefix: str, url: str | None, timeout: float | None, as_json: bool
 @click.argument("prefix")
 @click.argument("names", nargs=-1, required=True, metavar="KEY...")
 @click.option("--schedule", "of_schedules", is_flag=True, help="Remove the schedules with these names instead.")
+@click.option(
+    "--id", "by_id", is_flag=True, help="Remove the jobs with these ids instead, if the queue keeps outcomes."
+)
 @_reaching
 def cancel(
-    prefix: str, names: tuple[str, ...], of_schedules: bool, url: str | None, timeout: float | None, as_json: bool
+    prefix: str,
+    names: tuple[str, ...],
+    of_schedules: bool,
+    by_id: bool,
+    url: str | None,
+    timeout: float | None,
+    as_json: bool,
 ) -> int:
     """Remove the waiting jobs with these keys; exit code 3 if a key has none."""
+    if of_schedules and by_id:
+        raise click.UsageError("give either --schedule or --id")
     start = key_from_argument(prefix, as_hex=False)
     with _client(url, timeout) as db:
-        is_complete = queue_reports.print_cancel(db, start, names, of_schedules=of_schedules, as_json=as_json)
+        if by_id:
+            is_complete = queue_reports.print_cancel_ids(db, start, names, as_json=as_json)
+        else:
+            is_complete = queue_reports.print_cancel(db, start, names, of_schedules=of_schedules, as_json=as_json)
     return EXIT_FINE if is_complete else EXIT_DEGRADED
 
 

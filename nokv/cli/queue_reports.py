@@ -4,20 +4,35 @@ are stored."""
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
-from itertools import islice
+from itertools import chain, islice
 from typing import NamedTuple
 
 import click
+import msgspec
 
 import nokv
 from nokv.cli.common.entry import CommandError
 from nokv.cli.common.output import duration, emit_json, in_json, table
 from nokv.cli.common.questions import warn
+from nokv.client.key_range import prefix_end
 from nokv.proto.key_text import escaped
-from nokv.recipes import DeadJob, Queue, QueueCollector
+from nokv.proto.lanes import USUAL
+from nokv.recipes import DeadJob, JobNotFoundError, Queue, QueueCollector, QueuedJob
+from nokv.recipes._sync.jobs.histories import Histories
 from nokv.recipes._sync.jobs.inspection import count_jobs, count_keys
+from nokv.recipes._sync.jobs.outcomes import cancel_by_id
+from nokv.recipes.arguments import checked_id
 from nokv.recipes.jobs.states import JobState, state_of
-from nokv.recipes.queue_layout import KEYED, KIND, SCHEDULED, TS_DIGITS, QueueKeys, decode_label, due_ms
+from nokv.recipes.queue_layout import (
+    KEYED,
+    NO_KEY,
+    SCHEDULED,
+    QueueKeys,
+    decode_label,
+    due_ms,
+    kind_of,
+    suffix_of,
+)
 from nokv.runtime.exit_codes import EXIT_PORT, EXIT_USAGE
 
 
@@ -29,7 +44,7 @@ def print_queue(snapshot: nokv.Snapshot, prefix: bytes, limit: int | None, *, as
     lower_bounds = set(stats.lower_bounds)
     with suppress(nokv.PermissionDeniedError):  # the user may have rights only for the keys of jobs
         for name, kind in (("keys", KEYED), ("schedules", SCHEDULED)):
-            count, has_more = count_keys(snapshot, keys.labels + kind, limit)
+            count, has_more = count_keys(snapshot, keys.labels + kind, limit, prefix_end(keys.labels + NO_KEY))
             if count:
                 counts[name] = count
             if has_more:
@@ -45,7 +60,7 @@ def print_queue(snapshot: nokv.Snapshot, prefix: bytes, limit: int | None, *, as
     if oldest_id:
         age_ms = round(stats.oldest_age * 1000)
         raw = snapshot.get(keys.jobs + oldest_id, b"")
-        oldest = {"id": oldest_id[TS_DIGITS:].decode(), "age_ms": age_ms, "value": in_json(raw, as_hex=False)}
+        oldest = {"id": suffix_of(oldest_id).decode(), "age_ms": age_ms, "value": in_json(raw, as_hex=False)}
         lines.append(f"oldest   {oldest['id']}, due for {duration(age_ms)}: {escaped(raw)}")
     if stats.retrying:  # last, so that the other lines keep their places
         lines.append(line("retrying", stats.retrying))
@@ -58,24 +73,86 @@ def print_queue(snapshot: nokv.Snapshot, prefix: bytes, limit: int | None, *, as
         click.echo("\n".join(lines))
 
 
-def print_jobs(db: nokv.Client, prefix: bytes, state: JobState | None, limit: int | None, *, as_json: bool) -> None:
-    """Print one line for each job."""
-    jobs = Queue(db, prefix, nokv.Raw()).jobs(state, limit)
-    _warn_if_empty(db, prefix)
-    rows = []
-    for job in jobs:
-        time = job.time.isoformat(timespec="seconds")
-        if as_json:
-            due = job.due and job.due.isoformat(timespec="seconds")
-            fields = {"id": job.id, "state": job.state, "key": job.key, "time": time, "due": due}
-            value = in_json(job.raw, as_hex=False)
-            emit_json("nokv.queue.list.v1", {**fields, "attempts": job.attempts, "error": job.error, "value": value})
-        else:
-            key, error = (escaped((text or "-").encode()) for text in (job.key, job.error))
-            rows.append([escaped(job.id.encode()), job.state, key, time, job.attempts, error, escaped(job.raw)])
-    if not as_json:
-        header = ["ID", "STATE", "KEY", "TIME", "ATTEMPTS", "ERROR", "VALUE"]
-        click.echo(table(header, rows) if rows else f"no {state + ' ' if state else ''}jobs", err=not rows)
+def print_jobs(
+    db: nokv.Client, prefix: bytes, state: JobState | None, limit: int | None, after: str | None, *, as_json: bool
+) -> None:
+    """Print one line for each job. The columns of priorities and results appear only if a job has one."""
+    jobs = _reader(db, prefix).jobs(state, limit, after=after)
+    if state not in ("finished", "cancelled"):
+        _warn_if_empty(db, prefix)
+    if as_json:
+        for job in jobs:
+            emit_json("nokv.queue.list.v1", _fields(job))
+        return
+
+    columns: dict[str, Callable[[QueuedJob[bytes]], object]] = {
+        "ID": lambda job: escaped(job.id.encode()),
+        "STATE": lambda job: job.state,
+        "PRIORITY": lambda job: job.priority,
+        "KEY": lambda job: escaped((job.key or "-").encode()),
+        "TIME": lambda job: _time_text(job.ended or job.time),
+        "ATTEMPTS": lambda job: job.attempts,
+        "ERROR": lambda job: escaped((job.error or "-").encode()),
+        "VALUE": lambda job: escaped(job.raw),
+        "RESULT": lambda job: escaped(job.raw_result or b"-"),
+    }
+    if not any(job.priority for job in jobs):
+        del columns["PRIORITY"]
+    if all(job.raw_result is None for job in jobs):
+        del columns["RESULT"]
+    rows = [[cell(job) for cell in columns.values()] for job in jobs]
+    click.echo(table(list(columns), rows) if rows else f"no {state + ' ' if state else ''}jobs", err=not rows)
+
+
+def print_job(db: nokv.Client, prefix: bytes, job_id: str, *, waits: bool, as_json: bool) -> bool:
+    """Print a job with its attempts. Returns whether it was found."""
+    queue = _reader(db, prefix)
+    job = None
+    with suppress(JobNotFoundError):
+        job = queue.wait(job_id) if waits else queue.job(job_id)
+    if job is None:
+        warn(f"the job {job_id!r:.80} is unknown: its outcome has expired, or the queue keeps no outcomes")
+        return False
+    if as_json:
+        emit_json("nokv.queue.job.v1", {**_fields(job), "log": msgspec.to_builtins(job.log)})
+        return True
+
+    shown = _fields(job) | {"value": job.raw, "result": job.raw_result, "position": None}
+    for name, field in shown.items():
+        if field is not None:
+            click.echo(f"{name:8} {escaped(field if isinstance(field, bytes) else str(field).encode())}")
+    for attempt in job.log:
+        where = f" on {attempt.worker} from {_time_text(attempt.started)}" if attempt.started else ""
+        ending = attempt.error or ("finished" if attempt.ended else "running")
+        for line in (f"attempt {attempt.number}{where}: {ending}", *attempt.traceback.splitlines()):
+            click.echo(escaped(line.encode()))
+    return True
+
+
+def _reader(db: nokv.Client, prefix: bytes) -> Queue[bytes]:
+    """A queue object that may read outcomes. It must not write, because the real time for `keep` is not known."""
+    return Queue(db, prefix, nokv.Raw(), keep=1, result=nokv.Raw())
+
+
+def _fields(job: QueuedJob[bytes]) -> dict[str, object]:
+    return {
+        "id": job.id,
+        "state": job.state,
+        "key": job.key,
+        "time": _time_text(job.time),
+        "due": _time_text(job.due),
+        "attempts": job.attempts,
+        "error": job.error,
+        "value": in_json(job.raw, as_hex=False),
+        "priority": job.priority,
+        "ended": _time_text(job.ended),
+        "result": None if job.raw_result is None else in_json(job.raw_result, as_hex=False),
+        "position": job.position,
+    }
+
+
+def _time_text(time: datetime | None) -> str | None:
+    return None if time is None else time.isoformat(timespec="seconds")
 
 
 def print_dead(db: nokv.Client, prefix: bytes, limit: int | None, *, as_json: bool) -> None:
@@ -207,6 +284,15 @@ def print_cancel(db: nokv.Client, prefix: bytes, names: Sequence[str], *, of_sch
     return _print_count("cancel", "cancelled", len(set(names)) - len(missing), missing, as_json=as_json)
 
 
+def print_cancel_ids(db: nokv.Client, prefix: bytes, ids: Sequence[str], *, as_json: bool) -> bool:
+    """Cancel the jobs with these ids, and print their number. Returns whether all of them were waiting."""
+    histories = Histories(db, QueueKeys(prefix))  # each job says for how long its outcome is kept
+    missing = [one for one in dict.fromkeys(ids) if not db.run(cancel_by_id, histories, checked_id(one))]
+    for job_id in missing:
+        warn(f"the job {job_id!r:.80} does not wait, or the queue keeps no outcomes: see nokv queue job")
+    return _print_count("cancel", "cancelled", len(set(ids)) - len(missing), missing, as_json=as_json)
+
+
 class _KeyedJob(NamedTuple):
     key: str
     id: str
@@ -216,16 +302,21 @@ class _KeyedJob(NamedTuple):
 
 
 def _keyed_jobs(snapshot: nokv.Snapshot, keys: QueueKeys) -> Iterator[_KeyedJob]:
-    """The jobs with keys, in the order in which they are due."""
+    """The jobs with keys, in the order in which they are due. Those with priorities come first."""
+    in_lanes = snapshot.scan(keys.jobs, keys.jobs + USUAL, keys_only=True)
     labelled = (key.removeprefix(keys.label_times) for key, _ in snapshot.scan(prefix=keys.label_times))
-    keyed = (job_id for job_id in labelled if job_id[KIND] == KEYED)
+    keyed = (
+        job_id
+        for job_id in chain((key.removeprefix(keys.jobs) for key, _ in in_lanes), labelled)
+        if kind_of(job_id) == KEYED and not suffix_of(job_id).startswith(NO_KEY)
+    )
     while page := list(islice(keyed, 256)):
         found = snapshot.get_many(key for one in page for key in (keys.jobs + one, keys.claims + one, keys.label(one)))
         for job_id in page:
-            if keys.jobs + job_id in found:
+            if keys.jobs + job_id in found and keys.label(job_id) in found:
                 yield _KeyedJob(
                     decode_label(found[keys.label(job_id)]).name,
-                    job_id[TS_DIGITS:].decode(),
+                    suffix_of(job_id).decode(),
                     state_of(found.get(keys.claims + job_id), attempts=0),
                     datetime.fromtimestamp(due_ms(job_id) // 1000, UTC).isoformat(),
                     found[keys.jobs + job_id],

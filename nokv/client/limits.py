@@ -45,6 +45,8 @@ class Limits(Struct, frozen=True):
     tso_window_ms: int = 3000
     data_format: int = 1
     """The cluster has at least this data format."""
+    lacks_coordinator: int = 0
+    """1 for a store in memory, whose clients drive all commits themselves."""
     commit_bytes_max: int = 256 << 20
     commit_keys_max: int = 1 << 20
 

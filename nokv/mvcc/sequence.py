@@ -43,6 +43,7 @@ from nokv.proto.kv import (
     SequenceRequest,
     name_at,
 )
+from nokv.proto.lanes import HIGH, LANE_BYTES, LAST, LOW, USUAL, lane_end, rank_of
 from nokv.proto.region import KEY_BYTES_MAX, prefix_end
 from nokv.storage.engine import ColumnFamily, Engine, Reader
 from nokv.storage.keys import decode_ts, encode_bounds, encode_key
@@ -55,37 +56,65 @@ CLAIMED_BYTES_MAX: Final = 1 << 20
 """A claim takes no further items once their values have this many bytes. The limit must be equal on all replicas."""
 
 _PAGE: Final = 32
+_ITEMS_PER_LANE: Final = 8
+"""What the step to the next lane counts towards SEARCHED_ITEMS_MAX."""
 
 
 def free_names(
     reader: Reader, request: SequenceRequest, after: bytes, ts: Ts, region_end: bytes, index: RangeIndex | None = None
 ) -> tuple[bytes, ...]:
-    """The names of the first items above the name `after` that are due and free at `ts`, up to the claim's limit."""
+    """The names of the first items that are due and free at `ts`, up to the claim's limit. Their ranks are above
+    `after` (see nokv.proto.lanes)."""
     prefix = request.prefix
     claim = request.claim
     assert claim is not None
     if claim.listed_ts:
+        ranked = sorted(request.names, key=rank_of)
         # A compiled generator expression would also check the names beyond the limit.
-        offered = filter(lambda name: name > after and _is_free(reader, claim, name, ts, region_end), request.names)
-        return tuple(islice(offered, claim.limit))
-    end = prefix + name_at(Ts(end_of_step(ts) + 1))
-    start, end = prefix + after + b"\0", min(end, region_end or end)
+        offered = filter(lambda name: rank_of(name) > after and _is_free(reader, claim, name, ts, region_end), ranked)
+        return tuple(sorted(islice(offered, claim.limit)))
+
+    future = name_at(Ts(end_of_step(ts) + 1))
     names: list[bytes] = []
     searched = 0
-    size = claim.limit + 3
-    while start < end and searched < SEARCHED_ITEMS_MAX:
-        page = unlocked_items(reader, start, end, ts, size, index)
-        for key, _value in page.pairs:
-            if _is_free(reader, claim, name := key[len(prefix) :], ts, region_end):
-                names.append(name)
-                if len(names) == claim.limit:
-                    return tuple(names)
-        if not page.more or page.resume >= end:
-            break
-        start = page.resume
-        searched = searched + size
-        size = 2 * size if size < _PAGE else size
+    for first, last, lane_bytes in _searched_names(reader, prefix, after, future, region_end):
+        start = prefix + first
+        end = min(prefix + last, region_end or prefix + last)
+        size = claim.limit + 3
+        while start < end:
+            if searched >= SEARCHED_ITEMS_MAX:
+                return tuple(names)
+            page = unlocked_items(reader, start, end, ts, size, index)
+            start = page.resume
+            is_due = True
+            for key, _value in page.pairs:
+                name = key[len(prefix) :]
+                is_due = name[lane_bytes:] < future
+                if not is_due:
+                    start = max(start, prefix + lane_end(name))
+                elif _is_free(reader, claim, name, ts, region_end):
+                    names.append(name)
+                    if len(names) == claim.limit:
+                        return tuple(names)
+            if not page.more:
+                break
+            searched = searched + (size if is_due else _ITEMS_PER_LANE)
+            size = 2 * size if is_due and size < _PAGE else size
     return tuple(names)
+
+
+def _searched_names(
+    reader: Reader, prefix: bytes, after: bytes, future: bytes, region_end: bytes
+) -> list[tuple[bytes, bytes, int]]:
+    """The ranges of names in the order of their ranks, each with the length of its lanes."""
+    start = after + b"\0"
+    usual = start if start > USUAL else USUAL, future, 0
+    if has_no_records(reader, *encode_bounds(prefix, prefix + USUAL)):
+        return [usual]
+    ranges = [(max(start, HIGH), HIGH + LAST, LANE_BYTES), usual]
+    if not region_end or region_end >= prefix + future:  # otherwise the next region may have items that go first
+        ranges.append((start[1:] if start.startswith(LAST) else LOW, LOW + LAST, LANE_BYTES))
+    return ranges
 
 
 def unlocked_items(

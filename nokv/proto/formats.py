@@ -21,6 +21,8 @@ SERVING_FORMAT: Final = 7
 COORDINATING_FORMAT: Final = 8
 """The format from which leaders coordinate small commits over several regions, prewrites carry conditions, leases on
 definitions hold in real time, and atomic operations give a new key a lifetime."""
+OUTCOMES_FORMAT: Final = 8
+"""The format from which queues have priorities, outcomes and hooks for dead jobs."""
 NEWEST_FORMAT: Final = 8
 """The highest format that this version knows."""
 HOLD_SETTING: Final = "node.hold_data_format"

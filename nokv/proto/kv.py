@@ -836,11 +836,12 @@ class SequenceRequest(Struct, array_like=True, frozen=True, forbid_unknown_field
     """Append to a sequence, or claim its first items.
 
     The *items* of a sequence are the keys with `prefix`. The rest of such a key is the item's *name*. A name begins
-    with `name_at(ts)`, where `ts` is the time from which the item is due.
+    with `name_at(ts)`, where `ts` is the time from which the item is due. A priority comes before that
+    (nokv.proto.lanes).
 
     `appended` has the (suffix, value) of new items that are due at the commit. `receipt` is a key that gets a commit
     without a value, by which the region recognises a repeated request. `names` lists the items that the leader has
-    found to claim, or those that the client offers, in ascending order.
+    found to claim, or those that the client offers. Offered names ascend.
     """
 
     epoch: RegionEpoch

@@ -18,20 +18,23 @@ HELD: Final = b"held"
 """Follows the `lock_prefix` in the key that exists while the lock is held."""
 
 _TIME: Final = rb"0[0-9a-f]{15}"
-_SUFFIX: Final = rb"(?:0[0-9a-f]|f[ef])[0-9a-f]{22}"
-_ID: Final = rb"(?:%b%b|0[67][0-9a-f]{14}000[0-9a-f]{13})" % (_TIME, _SUFFIX)
+_SUFFIX: Final = rb"(?:(?:fe0{7})?0[0-9a-f]|f[ef])[0-9a-f]{22}"
+_ID: Final = rb"(?:(?:[+-]\d\d)?%b%b|0[67][0-9a-f]{14}000[0-9a-f]{13})" % (_TIME, _SUFFIX)
 """The second form is that of versions 0.2 and 0.3. It is narrow, because it has the length of an MD5 hash."""
 _FURTHER_KEY: Final = re.compile(
     rb"(?:(?:job|dead-reason|intake:(?:when|moved|past)):%(id)b"
     rb"|claim:%(id)b(?::attempt|:[0-9a-f]{20,31})?"
     rb"|held:%(id)b[0-9a-f]{8}"
     rb"|idle-worker:%(time)b(?:%(suffix)b)?"
-    rb"|intake:(?:[0-9a-f]{31}|label:(?:fe[0-9a-f]{22}|ff[0-9a-f]{14}))"
+    rb"|intake:(?:[0-9a-f]{31}|label:(?:fe(?:0{7}0[0-9a-f])?[0-9a-f]{22}|ff[0-9a-f]{14}))"
+    rb"|outcome:%(suffix)b(?::value|:result)?"
+    rb"|on-dead:installed"
     rb"|\0nokv:(?:held|fence|(?:marker|wait):[0-9a-f]{16})"
     rb")\Z" % {b"id": _ID, b"time": _TIME, b"suffix": _SUFFIX}
 )
 """Matches the end of a key of a queue, or of a further key of a lock. It requires the whole form of an ID, because
 other programs also have keys such as `app:job:` with a UUID or a hash."""
+_ENDINGS: Final = b":attempt", b":held", b":fence", b":value", b":result", b":installed"
 _LOCK_VALUE: Final = re.compile(rb"\d{1,20} ")
 
 
@@ -43,7 +46,7 @@ def is_library_key(key: bytes) -> bool:
     if TABLE.match(key):
         return True
     # The search visits each byte, so most keys are ruled out by their end first.
-    has_ending = not key[-16:].rstrip(b"0123456789abcdef") or key.endswith((b":attempt", b":held", b":fence"))
+    has_ending = not key[-16:].rstrip(b"0123456789abcdef") or key.endswith(_ENDINGS)
     return has_ending and _FURTHER_KEY.search(key, 1) is not None
 
 

@@ -14,6 +14,7 @@ Layers
 From the lowest to the highest. Each imports only those before it::
 
     errors.py           the errors of recipes
+    attempt_log.py      the records of a job's attempts
     queue_layout.py     the keys of a queue, and its rules for jobs that fail
     arguments.py        the checks of clients, transactions and delays
     local_copy.py       a dict that only its owner changes
@@ -45,6 +46,8 @@ lazy from nokv.recipes._sync.lock import Lock as Lock
 lazy from nokv.recipes._sync.queue import Queue as Queue
 lazy from nokv.recipes._sync.registration import Registration as Registration
 lazy from nokv.recipes._sync.worker import work as work
+lazy from nokv.recipes.attempt_log import Attempt as Attempt
+lazy from nokv.recipes.errors import JobNotFoundError as JobNotFoundError
 lazy from nokv.recipes.errors import LeaseLostError as LeaseLostError
 lazy from nokv.recipes.jobs.states import QueuedJob as QueuedJob
 lazy from nokv.recipes.jobs.states import QueueStats as QueueStats

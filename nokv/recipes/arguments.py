@@ -1,12 +1,14 @@
 """Checks the arguments of recipes before anything is sent."""
 
 import math
+import re
 from collections.abc import Iterable
 from datetime import datetime, timedelta
 from typing import Final, Protocol, cast
 
 from nokv.client.errors import UsageError
-from nokv.client.limits import VALUE_TTL_MS_MAX, checked_seconds
+from nokv.client.limits import VALUE_TTL_MS_MAX, Duration, checked_seconds
+from nokv.proto.lanes import PRIORITY_MAX, lane_for
 from nokv.recipes.queue_layout import EPOCH, NOW, Due
 
 NAME_CHARACTERS_MAX: Final = 1000
@@ -14,6 +16,8 @@ NAME_CHARACTERS_MAX: Final = 1000
 
 CLASS_HINT: Final = "with asyncio, use the classes that begin with Async, and otherwise none of them"
 WORK_HINT: Final = "use work() with a Queue and a plain function, or async_work() with an AsyncQueue and `async def`"
+
+_ID: Final = re.compile(r"[0-9a-f]{1,64}")
 
 
 class Event(Protocol):
@@ -51,9 +55,10 @@ def checked_queues[T](queues: T | Iterable[T], expected: type[T], *, hint: str) 
     return checked
 
 
-def checked_delay(name: str, seconds: float) -> float:
-    """Check a time for which a job waits. Raises TypeError or UsageError."""
-    if not checked_seconds(name, seconds) >= 0:
+def checked_delay(name: str, delay: Duration) -> float:
+    """The seconds for which a job waits. Raises TypeError or UsageError."""
+    seconds = checked_seconds(name, delay)
+    if not seconds >= 0:
         raise UsageError(f"{name} must be 0 or more seconds, not {seconds!r}")
     if seconds * 1000 > VALUE_TTL_MS_MAX:
         raise UsageError(f"{name} must be at most {VALUE_TTL_MS_MAX // 1000} seconds (34 years), not {seconds!r}")
@@ -67,19 +72,31 @@ def checked_limit(limit: int | None) -> int | None:
     return limit
 
 
-def checked_due(delay: float, at: datetime | None) -> Due:
-    """Check the arguments that say when a job is due. Raises TypeError or UsageError."""
-    if at is None and type(delay) is float and not delay:  # saves two calls in every plain put
-        return NOW
+def checked_due(delay: Duration, at: datetime | None, priority: int) -> Due:
+    """Check the arguments that give a job its place. Raises TypeError or UsageError."""
+    if at is None and type(delay) is float and not delay and type(priority) is int and not priority:
+        return NOW  # saves some calls in every plain put
+    if not isinstance(priority, int):
+        raise TypeError(f"priority must be an int, not {type(priority).__name__}")
+    if abs(priority) > PRIORITY_MAX:
+        raise UsageError(f"priority must be from -{PRIORITY_MAX} to {PRIORITY_MAX}, not {priority}")
     if at is None:
-        return Due(checked_delay("delay", delay))
+        return Due(checked_delay("delay", delay), lane=lane_for(priority))
     if delay:
         raise UsageError(f"the job has both at and delay={delay!r}: give only one of them")
     if not isinstance(at, datetime):
         raise TypeError(f"at must be a datetime with a zone, not {type(at).__name__}; delay takes seconds")
     if at.utcoffset() is None:
         raise UsageError(f"at={at.isoformat()} has no time zone: use for example datetime.now(UTC)")
-    return Due(at_ms=max(0, math.ceil((at - EPOCH) / timedelta(milliseconds=1))))
+    return Due(at_ms=max(0, math.ceil((at - EPOCH) / timedelta(milliseconds=1))), lane=lane_for(priority))
+
+
+def checked_id(job_id: str) -> bytes:
+    """The suffix for the id of a job. Raises TypeError."""
+    if not isinstance(job_id, str):
+        raise TypeError(f"the id of a job must be a str, not {type(job_id).__name__}")
+    # Any other text names no job, and must not name another key of the queue.
+    return job_id.encode() if _ID.fullmatch(job_id) else b"unknown"
 
 
 def checked_text(name: str, text: str) -> str:

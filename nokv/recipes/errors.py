@@ -20,6 +20,12 @@ class LeaseLostError(NokvError):
     default_code = "lease_lost"
 
 
+class JobNotFoundError(NokvError):
+    """The queue has neither a job with this id nor its outcome."""
+
+    default_code = "job_not_found"
+
+
 class DeclinedError(Exception):
     """The `Gate` of a call has ended that call."""
 

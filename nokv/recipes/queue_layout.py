@@ -1,20 +1,24 @@
 """The keys of a queue, and the rules for jobs that fail. These keys are stored data, which all versions share.
 nokv.proto.library_keys must recognise each key that has a value.
 
-    job:ID               the value. ID begins with the timestamp from which the job is due, in 16 hex digits
+    job:ID               the value. ID begins with the timestamp from which the job is due, in 16 hex digits. The lane
+                         of a priority comes before that (nokv.proto.lanes)
     claim:ID             the token of the worker that has the job, or DELAYED until the job is due; it expires
     claim:ID:attempt     how often the job was taken. Every worker that takes the job writes or deletes this key
     held:ID...           the marker of a short claim, see `lease`
-    dead-job:ID          the value of a job that is not tried again
-    dead-reason:ID       its number of attempts, a space, and the error
+    dead-job:ID          the value of a job that is not tried again. Its ID has no lane
+    dead-reason:ID       its number of attempts, a space, and the error. NOTICED may come first
     idle-worker:...      the line of workers that wait
     intake:...           never has a value. It is the receipt of one request that adds or claims jobs
     claim:ID:...         never has a value. It is such a receipt in a queue that lies in several regions
-    intake:label:SUFFIX  the `Label` of a job with a key. SUFFIX is the end of its ID
+    intake:label:SUFFIX  the `Label` of a job with a key or a kept outcome. SUFFIX is the end of its ID
     intake:label:ffHASH  the `Label` of a schedule, which names its next job
-    intake:when:ID       empty. These keys list the labels in the order of their jobs
+    intake:when:ID       empty. These keys list the labels in the order of their jobs, except for jobs in lanes
     intake:moved:ID      the `History` of a job that has moved
     intake:past:ID       the `History` of a dead job, unless its ID tells the same
+    on-dead:...          the queue of notices for the hook of dead jobs (`deaths`), and the empty key `installed`
+    outcome:SUFFIX       the `Outcome` of a job. After the job's end, it expires
+    outcome:SUFFIX:...   `value` and `result` of that job, which expire with it
 
 A job that is tried again gets a new ID, which moves it to the end of the queue. The part after the timestamp stays,
 and programs know it as the `id` of the job. The new timestamp ends with the digit MOVED, so a worker knows without a
@@ -22,7 +26,8 @@ request which jobs may have a history. Workers up to 0.7 move a job without this
 
 The suffix of a job with a label begins with KEYED or SCHEDULED and a hash of the name. So one short scan finds the jobs
 of a name, and a worker can remove a label without reading it. Labels and histories use the prefix `intake:` because
-nodes of all versions recognise it as a part of a queue, and keep it in the region of the claims.
+nodes of all versions recognise it as a part of a queue, and keep it in the region of the claims. Outcomes lie
+behind the jobs instead, so that a split can move them to other regions without cutting the queue.
 """
 
 import logging
@@ -33,13 +38,17 @@ from datetime import UTC, datetime, timedelta
 from hashlib import sha256
 from itertools import count
 from time import time
-from typing import Final, NamedTuple
+from typing import Final, Literal, NamedTuple
 from zlib import crc32
 
 from msgspec import Struct, msgpack
+from msgspec.structs import replace
 
 from nokv.client.limits import VALUE_TTL_MS_MAX
 from nokv.proto.ids import Ts, physical_ms, ts_of
+from nokv.proto.kv import Mutation, MutationOp
+from nokv.proto.lanes import LANE_BYTES, USUAL, lane_of
+from nokv.recipes.attempt_log import ERROR_CHARACTERS_MAX, Attempt, Kept, storable
 from nokv.recipes.errors import call_program
 
 ATTEMPT: Final = b":attempt"
@@ -47,23 +56,22 @@ DELAYED: Final = b"delayed"
 TS_DIGITS: Final = 16
 KEYED: Final = b"fe"
 SCHEDULED: Final = b"ff"
-KIND: Final = slice(TS_DIGITS, TS_DIGITS + 2)
-"""The part of an ID that may be KEYED or SCHEDULED. A job with such an ID may still have no label."""
+NOTICED: Final = b"+"
+"""Begins the reason of a dead job that needs no further notice. All versions read it as a part of the number."""
 MOVED: Final = b"e"
-MARK: Final = slice(TS_DIGITS - 1, TS_DIGITS)
-"""The digit of an ID that may be MOVED. It is the position of the timestamp in its step (`proto.ids.TS_STEP`), so it
-does not change when the job is due. A new job gets this digit only if a client has just read at the 13th commit of
-a step. Such a job costs a needless read, and its first due time counts as lost."""
+"""The last digit of the timestamp of a job that has moved. It is the position of the timestamp in its step
+(`proto.ids.TS_STEP`), so it does not change when the job is due. A new job gets this digit only if a client has just
+read at the 13th commit of a step. Such a job costs a needless read, and its first due time counts as lost."""
 HASH_DIGITS: Final = 7
 """The length of the hash of a job's key. A collision only makes a scan longer, because each label also stores the whole
 key."""
+NO_KEY: Final = KEYED + b"0" * HASH_DIGITS
+"""Begins the suffix of a job that has a label only because its outcome is kept."""
 SCHEDULE_DIGITS: Final = 16
 """The part of a suffix that all jobs of a schedule share."""
 SUFFIX_DIGITS: Final = 24
 BACKOFF_S_MAX: Final = 600.0
 """The pause before a retry doubles up to this limit."""
-ERROR_CHARACTERS_MAX: Final = 1000
-"""The longest error text that is stored with a job."""
 EPOCH: Final = datetime.fromtimestamp(0, UTC)
 
 
@@ -90,6 +98,9 @@ class QueueKeys:
         self.label_times = prefix + b"intake:when:"
         self.histories = prefix + b"intake:moved:"
         self.dead_histories = prefix + b"intake:past:"
+        self.notices = prefix + b"on-dead:"
+        self.hook_installed = self.notices + b"installed"
+        self.outcomes = prefix + b"outcome:"
         self._receipts = prefix + b"intake:"
 
     def new_receipt(self, beside: bytes = b"") -> bytes:
@@ -113,8 +124,26 @@ class QueueKeys:
 
     def label(self, job_id: bytes) -> bytes:
         """The key of a job's label."""
-        suffix = job_id[TS_DIGITS:]
-        return self.labels + (suffix[:SCHEDULE_DIGITS] if job_id[KIND] == SCHEDULED else suffix)
+        return self.label_by_suffix(suffix_of(job_id))
+
+    def label_by_suffix(self, suffix: bytes) -> bytes:
+        """The key of the label of the job with this suffix."""
+        return self.labels + (suffix[:SCHEDULE_DIGITS] if suffix.startswith(SCHEDULED) else suffix)
+
+    def of_outcome(self, suffix: bytes) -> tuple[bytes, bytes, bytes]:
+        """The keys of a job's outcome, value and result."""
+        key = self.outcomes + suffix
+        return key, key + b":value", key + b":result"
+
+    def outcome_puts(self, outcome: Outcome, value: bytes, result: bytes | None, bytes_max: int) -> list[Mutation]:
+        """The mutations that store the end of a job. `bytes_max` is the cluster's limit for a value."""
+        kept = outcome.history.kept
+        assert kept is not None
+        encoded = encode_outcome(outcome)
+        if len(encoded) > bytes_max:
+            encoded = encode_outcome(replace(outcome, history=outcome.history.without_tracebacks()))
+        pairs = zip(self.of_outcome(suffix_of(outcome.job_id)), (encoded, value, result), strict=True)
+        return [Mutation(MutationOp.PUT, key, stored, kept.keep_ms) for key, stored in pairs if stored is not None]
 
     def schedule(self, name: str) -> bytes:
         """The key of a schedule's label. It never changes, so a restore cannot add a second copy."""
@@ -132,13 +161,13 @@ class QueueKeys:
         The ID has the first due time unless the job has moved, which every second attempt does. A job with one attempt
         counts as not moved, because its worker may have died.
         """
-        if job_id[KIND] == SCHEDULED:
+        if kind_of(job_id) == SCHEDULED:
             time_s = (int(job_id[TS_DIGITS + SCHEDULE_DIGITS :] or b"0", 16) - crc32(self.jobs)) & 0xFFFFFFFF
             return History(time_s * 1000 if time_s * 1000 <= due_ms(job_id) else None)
-        was_moved |= attempts > 1 or job_id[MARK] == MOVED
+        was_moved |= attempts > 1 or has_moved(job_id)
         if label is None:
             return History(None if was_moved else due_ms(job_id))
-        return History(None if was_moved or label.was_taken else due_ms(job_id), label.name)
+        return History(None if was_moved or label.was_taken else due_ms(job_id), label.name or None, kept=label.kept)
 
     def of_label(self, job_id: bytes) -> tuple[bytes, bytes]:
         """Both keys that a label needs."""
@@ -147,7 +176,29 @@ class QueueKeys:
     def of_job(self, job_id: bytes) -> tuple[bytes, ...]:
         """The keys to delete when a job ends, except for its claim. The label of a schedule outlives the job."""
         keys = (self.jobs + job_id, self.claims + job_id + ATTEMPT)
-        return keys + self.of_label(job_id) if job_id[KIND] == KEYED else keys
+        return keys + self.of_label(job_id) if kind_of(job_id) == KEYED else keys
+
+
+def suffix_of(job_id: bytes) -> bytes:
+    """The part of an ID that stays when the job moves."""
+    return job_id[TS_DIGITS if job_id >= USUAL else LANE_BYTES + TS_DIGITS :]
+
+
+def kind_of(job_id: bytes) -> bytes:
+    """The part of an ID that may be KEYED or SCHEDULED. A job with such an ID may still have no label."""
+    at = TS_DIGITS if job_id >= USUAL else LANE_BYTES + TS_DIGITS
+    return job_id[at : at + 2]
+
+
+def has_moved(job_id: bytes) -> bool:
+    """Whether an ID has the digit MOVED."""
+    at = TS_DIGITS if job_id >= USUAL else LANE_BYTES + TS_DIGITS
+    return job_id[at - 1 : at] == MOVED
+
+
+def without_lane(job_id: bytes) -> bytes:
+    """The ID from its timestamp on."""
+    return job_id.removeprefix(lane_of(job_id))
 
 
 def new_suffix() -> bytes:
@@ -180,8 +231,8 @@ def job_id_at(ts: int, suffix: bytes, delay_s: float = 0.0) -> bytes:
 
 
 def marked_as_moved(job_id: bytes) -> bytes:
-    """The ID for a job that has moved."""
-    return job_id[: MARK.start] + MOVED + job_id[MARK.stop :]
+    """The ID for a job that has moved. REQUIRES: it has no lane."""
+    return job_id[: TS_DIGITS - 1] + MOVED + job_id[TS_DIGITS:]
 
 
 def time_of(time_ms: int) -> datetime:
@@ -191,21 +242,23 @@ def time_of(time_ms: int) -> datetime:
 
 def due_ms(job_id: bytes) -> int:
     """When a job is due, in the oracle's milliseconds."""
-    return physical_ms(Ts(int(job_id[:TS_DIGITS], 16)))
+    return physical_ms(Ts(int(without_lane(job_id)[:TS_DIGITS], 16)))
 
 
 class Due(NamedTuple):
-    """When a new job is due: `delay_s` after its commit, or at `at_ms` by the oracle's clock."""
+    """When a new job is due: `delay_s` after its commit, or at `at_ms` by the oracle's clock. `lane` has its
+    priority."""
 
     delay_s: float = 0.0
     at_ms: int = 0
+    lane: bytes = b""
 
 
 NOW: Final = Due()
 
 
 class Label(Struct, frozen=True, omit_defaults=True):
-    """Connects a job with its key or its schedule. It is stored as a MessagePack map."""
+    """Connects a job with its id, and with its key or its schedule. It is stored as a MessagePack map."""
 
     name: str
     job_id: bytes = b""
@@ -215,6 +268,7 @@ class Label(Struct, frozen=True, omit_defaults=True):
     zone: str = ""
     value: bytes = b""
     """The value of the next jobs of a schedule."""
+    kept: Kept | None = None
 
 
 encode_label: Final = msgpack.encode
@@ -227,7 +281,7 @@ def label_of(job_id: bytes, stored: bytes | None) -> Label | None:
         return None
     label = decode_label(stored)
     # Another suffix means that the label belongs to a schedule, and has moved on to the schedule's next job.
-    return label if label.job_id[TS_DIGITS:] == job_id[TS_DIGITS:] else None
+    return label if suffix_of(label.job_id) == suffix_of(job_id) else None
 
 
 class History(Struct, frozen=True, omit_defaults=True):
@@ -242,6 +296,9 @@ class History(Struct, frozen=True, omit_defaults=True):
     """The job's count of attempts when it has moved. A higher count shows that a later attempt has left no result."""
     has_expired: bool = False
     """Whether the claim of the last attempt has expired, so that the job may have killed its worker."""
+    kept: Kept | None = None
+    priority: int = 0
+    """The priority of a dead job. Other jobs have it in their IDs."""
 
     @property
     def due(self) -> datetime | None:
@@ -250,15 +307,42 @@ class History(Struct, frozen=True, omit_defaults=True):
 
     def after_failure(self, error: str) -> History:
         """The history after an attempt has failed."""
-        return History(self.due_ms, self.key, _stored_text(error).decode())
+        return History(self.due_ms, self.key, _stored_text(error).decode(), kept=self.kept)
+
+    def after_attempt(self, attempt: Attempt) -> History:
+        """The history with an attempt that has ended, if the job's outcome is kept."""
+        return self if self.kept is None else replace(self, kept=self.kept.after(attempt))
+
+    def without_tracebacks(self) -> History:
+        """A shorter history, for a cluster with a low limit for values."""
+        if self.kept is None:
+            return self
+        log = tuple(replace(attempt, traceback="") for attempt in self.kept.log)
+        return replace(self, kept=replace(self.kept, log=log))
 
     def without_failure(self) -> History:
         """The history of a job that is dead, or begins again."""
-        return History(self.due_ms, self.key)
+        return History(self.due_ms, self.key, kept=self.kept)
 
 
 encode_history: Final = msgpack.encode
 decode_history: Final = msgpack.Decoder(History).decode
+
+
+class Outcome(Struct, frozen=True, omit_defaults=True):
+    """How a job has ended. It is stored as a MessagePack map."""
+
+    job_id: bytes
+    """The job's last ID, with its lane."""
+    state: Literal["finished", "dead", "cancelled"] | None = None
+    """None while the job waits or runs. Such a record exists only if the job has no label that names its ID."""
+    ended: datetime | None = None
+    attempts: int = 0
+    history: History = History()
+
+
+encode_outcome: Final = msgpack.encode
+decode_outcome: Final = msgpack.Decoder(Outcome).decode
 
 
 def encode_reason(attempts: int, error: str) -> bytes:
@@ -273,7 +357,7 @@ def decode_reason(stored: bytes | None) -> tuple[int, str]:
 
 
 def _stored_text(error: str) -> bytes:
-    return error[:ERROR_CHARACTERS_MAX].encode(errors="backslashreplace")
+    return storable(error[:ERROR_CHARACTERS_MAX]).encode()
 
 
 class Schedule(NamedTuple):

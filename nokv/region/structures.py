@@ -31,10 +31,12 @@ of a sweep (a pending removal of elements) has up to 540 bytes, and the counts i
 to 1,300 bytes. Metadata has up to 8 KiB for a long name, and 14 KiB for the runs of a list."""
 
 _QUEUE_PREFIX: Final = re.compile(
-    rb".+(?=intake:|(?:claim|dead-job|dead-reason|held|idle-worker|(?<!dead-)job):(?:0[0-9a-f]{15}|0?\Z))", re.DOTALL
+    rb".+(?=intake:|(?:claim|dead-job|dead-reason|held|idle-worker|(?<!dead-)job):(?:[+-]\d\d)?(?:0[0-9a-f]{15}|0?\Z))",
+    re.DOTALL,
 )
 """Matches the prefix of a queue in one of its keys. The ID in such a key begins with a timestamp, whose first hex digit
-is 0 until the year 2109. The ID is optional, because the start key of a scan has none."""
+is 0 until the year 2109. The ID is optional, because the start key of a scan has none. Outcomes lie behind
+the structure, so that a split can separate them from the jobs."""
 
 
 class StructureKind(Enum):

@@ -186,6 +186,10 @@ def test_failing_jobs_are_found_and_run_again(db, command):
         "attempts": 1,
         "error": "OSError: no route",
         "value": "a",
+        "priority": 0,
+        "ended": None,
+        "result": None,
+        "position": ANY,
     }
     assert 'nokv_queue_retrying_jobs{queue="q:"} 2.0' in command("queue", "metrics", "q:")[1]
 

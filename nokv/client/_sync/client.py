@@ -45,7 +45,15 @@ from nokv.client.config import ClientConfig, config_of
 from nokv.client.connections.connection import BlockingDial
 from nokv.client.connections.link import NO_ANSWER
 from nokv.client.deadline import block_deadline, innermost_block
-from nokv.client.errors import CommitUnknownError, LimitError, NokvError, Parts, ProtocolError, UsageError
+from nokv.client.errors import (
+    CommitUnknownError,
+    LimitError,
+    NokvError,
+    Parts,
+    ProtocolError,
+    UsageError,
+    error_of,
+)
 from nokv.client.expiry_clock import ExpiryClock, local_clock
 from nokv.client.hooks import Hooks, client_hooks
 from nokv.client.limits import (
@@ -79,6 +87,7 @@ from nokv.client.transactions.txn_function import take_isolation
 from nokv.client.transactions.write import ConditionError, Declined, PendingWrite, Write, check_size
 from nokv.commits.attempt import CommitAttempt
 from nokv.commits.requests import RegionRequest
+from nokv.proto.errors import FormatTooLow
 from nokv.proto.formats import COORDINATING_FORMAT
 from nokv.proto.frame import Kind
 from nokv.proto.gateway_keys import PLACEHOLDER
@@ -968,6 +977,21 @@ class Client:
             ctx, [RegionRequest(Kind.KV_AWAIT_CHANGE, route, body)], due
         )
         return ctx.decode(decode_await_reply, reply) if code == Kind.OK else AwaitChangeReply(changed=code != NO_ANSWER)
+
+    def require_format(self, data_format: int) -> None:
+        """Check that the cluster has this data format. That takes no request if the client knows it already.
+
+        Raises:
+            UpgradeRequiredError: the cluster has a lower format.
+            NokvError: the cluster cannot be reached.
+        """
+        if self._session.limits.data_format < data_format:
+            self.connect()
+        if self._session.limits.data_format < data_format:
+            self._session.limits_due = 0.0
+            self._sender.refresh_limits()
+        if self._session.limits.data_format < data_format:
+            raise error_of(FormatTooLow(data_format))
 
     def needs_listing(self, mark: bytes, item: bytes) -> bool:
         """Whether a `claim` needs `names`, because the keys `item` and `mark` lie in different regions.

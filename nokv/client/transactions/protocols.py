@@ -46,7 +46,8 @@ def choose_protocol(
         return CommitProtocol.TWO_PHASES
 
     is_small = len(attempt.mutations) <= coordination.KEYS_MAX and attempt.size_bytes <= coordination.BYTES_MAX
-    is_offered = limits.data_format >= COORDINATING_FORMAT and leader_timestamps.allows(Kind.KV_COORDINATED)
+    has_coordinator = limits.data_format >= COORDINATING_FORMAT and not limits.lacks_coordinator
+    is_offered = has_coordinator and leader_timestamps.allows(Kind.KV_COORDINATED)
     return (
         CommitProtocol.COORDINATED
         if is_small and is_offered and declined is not Declined.NOT_STAMPED

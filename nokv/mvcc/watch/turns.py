@@ -17,6 +17,7 @@ from nokv.mvcc.sequence import CLAIMED_BYTES_MAX, VISITED_MAX, has_locks, unlock
 from nokv.proto.errors import KeyIsLocked
 from nokv.proto.ids import LATEST, Ts, end_of_step, physical_ms
 from nokv.proto.kv import NAME_DIGITS
+from nokv.proto.lanes import PRIORITY_MAX, USUAL, lane_end, lane_of
 from nokv.proto.region import KEY_BYTES_MAX
 from nokv.proto.waiting.changes import AwaitChangeReply, AwaitChangeRequest, Turn
 from nokv.storage.engine import Reader
@@ -83,8 +84,12 @@ def _search_items(
     now = max(ts, request.after_ts)
     due_ms = turn.until_ms
     start = request.start
-    for size in PAGE_SIZES:
-        page = unlocked_items(reader, start, request.end, LATEST, size, index, ts)
+    pages = 0
+    skipped_lanes = 0
+    while pages < len(PAGE_SIZES) and skipped_lanes <= 2 * PRIORITY_MAX:
+        page = unlocked_items(reader, start, request.end, LATEST, PAGE_SIZES[pages], index, ts)
+        start = page.resume
+        is_due = True
         for key, _value in page.pairs:
             name = key[len(request.start) :]
             due_ts = _due_ts(name)
@@ -97,12 +102,16 @@ def _search_items(
             if claim.value is None or 0 < claim.expire_ms <= physical_ms(now):
                 return AwaitChangeReply(changed=True, free_item=crc32(name)) if is_due else MUST_READ
             if not is_due:
-                return _without_free_item(request, turn, min(due_ms, physical_ms(due_ts) + 1))
-            if claim.expire_ms:
+                due_ms = min(due_ms, physical_ms(due_ts) + 1)
+                if name >= USUAL:  # the last lane
+                    return _without_free_item(request, turn, due_ms)
+                start = max(start, request.start + lane_end(name))
+            elif claim.expire_ms:
                 due_ms = min(due_ms, claim.expire_ms)
-        if not page.more or page.resume >= request.end:
+        if not page.more or start >= request.end:
             return _without_free_item(request, turn, due_ms)
-        start = page.resume
+        pages += is_due
+        skipped_lanes += not is_due
     return MUST_READ
 
 
@@ -113,8 +122,8 @@ def _without_free_item(request: AwaitChangeRequest, turn: Turn, due_ms: int) -> 
 
 
 def _due_ts(name: bytes) -> Ts | None:
-    """The timestamp at the start of an item's name, or None if the name does not begin with a timestamp."""
+    """The timestamp in an item's name, or None if the name has none."""
     try:
-        return Ts(int(name[:NAME_DIGITS], 16))
+        return Ts(int(name.removeprefix(lane_of(name))[:NAME_DIGITS], 16))
     except ValueError:
         return None

@@ -3,7 +3,7 @@
 import os
 from asyncio import CancelledError
 from collections.abc import Awaitable, Callable
-from datetime import datetime
+from datetime import datetime, timedelta
 from functools import cached_property, partial
 from types import TracebackType
 from typing import Final, NamedTuple, Self
@@ -12,20 +12,31 @@ from msgspec.structs import replace
 
 from nokv.client._async.client import AsyncClient
 from nokv.client._async.transactions.txn import AsyncTxn
-from nokv.client.errors import NokvError, UsageError
+from nokv.client.errors import CodecError, LimitError, NokvError, UsageError
 from nokv.client.hooks import observed
+from nokv.client.limits import Duration, frozen
 from nokv.client.priority import draining
 from nokv.client.transactions.write import Write
 from nokv.proto.kv import Condition, Mutation, MutationOp
+from nokv.proto.lanes import priority_of
 from nokv.proto.region import printable
 from nokv.recipes._async.jobs.histories import REFUSALS, Histories
 from nokv.recipes._async.jobs.job_writes import Stored, fail_job, give_back_job, make_dead, move_job
 from nokv.recipes._async.leases.lease import AsyncLease, remove_lease
-from nokv.recipes._async.retries import Retries, clean_up, commit_if, log, transact
+from nokv.recipes._async.retries import Retries, add_to, clean_up, commit_if, log, transact
 from nokv.recipes.arguments import checked_delay, checked_kind
-from nokv.recipes.errors import WrongHandler, error_text
+from nokv.recipes.attempt_log import Attempt, worker_name
+from nokv.recipes.errors import WrongHandler, call_program, error_text
 from nokv.recipes.leases.lease_terms import TTL_S
-from nokv.recipes.queue_layout import MARK, MOVED, TS_DIGITS, Due, History, QueueKeys, RetryPolicy
+from nokv.recipes.queue_layout import (
+    Due,
+    History,
+    Outcome,
+    QueueKeys,
+    RetryPolicy,
+    has_moved,
+    suffix_of,
+)
 lazy from nokv.recipes._async.queue import AsyncQueue
 
 DEFAULT_POLICY: Final = RetryPolicy(TTL_S)
@@ -51,6 +62,15 @@ class Postponement(NamedTuple):
         return self.tx is not None and self.tx.outcome == "rolled_back" and not self.tx.has_failed
 
 
+class Running(NamedTuple):
+    """What the outcome of a job needs to know about this attempt."""
+
+    raw: bytes
+    started: datetime
+    clock_s: float
+    """The client's expiry clock at the time `started`."""
+
+
 @observed("_db", lambda self, call: ("queue", self._key.rpartition(b"job:")[0], call), __aexit__="end_job")
 class AsyncJob[V]:
     """A job that this program has claimed, for a `with` block. The job is finished at the end of the block. During an
@@ -73,9 +93,10 @@ class AsyncJob[V]:
         raises_if_lost: bool = True,
         queue: AsyncQueue[V] | None = None,
         history: History | None = None,
+        running: Running | None = None,
     ) -> None:
         """Programs get jobs from a queue. With `raises_if_lost`, the end of the block raises an error if the claim was
-        lost."""
+        lost. A job has `running` if its outcome is kept."""
         # Constant
         self._db = db
         prefix, _, self._id = key.rpartition(b"job:")
@@ -88,7 +109,8 @@ class AsyncJob[V]:
         self._attempts = b"%d" % attempt
         self._queue = queue
         self._read_history = history
-        self.id = self._id[TS_DIGITS:].decode("latin-1")
+        self._running = running
+        self.id = suffix_of(self._id).decode("latin-1")
         """The id that `put` has returned."""
         self.value = value
         """The value that was put into the queue."""
@@ -103,6 +125,9 @@ class AsyncJob[V]:
         self._postponement: Postponement | None = None
         self._failure: str | None = None
         """The error of the last call of `fail`, which may have failed itself."""
+        self._result: object = None
+        self._is_fatal = False
+        """Whether `_failure` says that the result cannot be stored. A retry would only repeat the job's work."""
         self._entered_pid = 0
         self._open_blocks = 0
         self._nested_error: BaseException | None = None
@@ -125,7 +150,25 @@ class AsyncJob[V]:
     @cached_property
     def key(self) -> str | None:
         """The key that `put` has given the job, also after `requeue`. None for other jobs and for schedules."""
-        return self._history.key
+        return self._history.key or None
+
+    @cached_property
+    def priority(self) -> int:
+        """The priority that `put` has given the job."""
+        return priority_of(self._id)
+
+    @cached_property
+    def log(self) -> tuple[Attempt, ...]:
+        """The last attempts including this one, if the job's outcome is kept."""
+        kept = self._history.kept
+        if kept is None or self._running is None:
+            return ()
+        return kept.log_of(self.attempt, Attempt(self.attempt, worker_name(), self._running.started))
+
+    @cached_property
+    def put_at(self) -> datetime | None:
+        """When the job was put, in UTC, if its outcome is kept."""
+        return None if self._history.kept is None else self._history.kept.put_at
 
     @cached_property
     def due(self) -> datetime | None:
@@ -146,29 +189,40 @@ class AsyncJob[V]:
     def _histories(self) -> Histories:
         return Histories(self._db, self._keys) if self._queue is None else self._queue._histories
 
-    async def finish(self, tx: AsyncTxn | None = None) -> None:
+    async def finish(self, tx: AsyncTxn | None = None, *, result: object = None) -> None:
         """Remove the job from the queue. With `tx` this happens when that transaction commits, with all its writes.
 
+        Args:
+            result: is stored in the same commit. The queue must keep outcomes.
+
         Raises:
+            CodecError, LimitError: the result cannot be stored. The end of the job's block makes it a dead job.
             LeaseLostError: the claim has expired, so another worker may have the job. Nothing is changed.
             NokvError: the request has failed.
         """
+        if result is not None and self._running is None:
+            raise UsageError("the queue keeps no results: give it keep=, such as keep=timedelta(days=1)")
+        self._result = result
         if tx is None:
             self._lease.stop()
             if not await self._remove(needs_claim=True):
                 raise self._lease.lost()
             self._is_finished = True
         elif await self._is_ours(checked_kind("tx", tx, AsyncTxn), needs_claim=True):
+            outcome = () if self._running is None else self._outcome_puts(self._running)
             # Deleting the claim here would conflict with its renewals, so the claim is removed later. If another worker
             # takes the job, this transaction still conflicts on the job's count of attempts.
             await tx.delete_many((*self._keys.of_job(self._id), *await self._histories.keys_to_delete(self._id)))
+            if outcome:
+                await add_to(tx, outcome)
             self._lease.ends_with = tx
             self._postponement = None
             self._failure = None
+            self._is_fatal = False
         else:
             raise self._lease.lost()
 
-    async def postpone(self, seconds: float, *, tx: AsyncTxn | None = None) -> None:
+    async def postpone(self, seconds: Duration, *, tx: AsyncTxn | None = None) -> None:
         """Put the job back, so that it is due again after `seconds`. This attempt does not count, and the end of the
         job's block does not finish the job. With `tx` this happens when that transaction commits. If the transaction
         fails and the program catches the error, the end of the block postpones the job.
@@ -181,9 +235,10 @@ class AsyncJob[V]:
         due = Due(checked_delay("seconds", seconds))
 
         async def move(tx: AsyncTxn, value: bytes) -> None:
-            await move_job(tx, self._histories, self._stored(value, uses_attempt=False), due)
+            await move_job(tx, self._histories, self._stored(value), due)
 
         self._postponement = Postponement(due, tx if isinstance(tx, AsyncTxn) else None)
+        self._is_fatal = False
         self._failure = None
         await self._end_with(move, tx)
 
@@ -201,7 +256,8 @@ class AsyncJob[V]:
         reason = error_text(error) if isinstance(error, BaseException) else str(error)
 
         async def move(tx: AsyncTxn, value: bytes) -> None:
-            await make_dead(tx, self._histories, self._stored(value, uses_attempt=True), reason)
+            failed = self._failed(value, reason, error if isinstance(error, BaseException) else None)
+            await make_dead(tx, self._histories, failed, reason)
 
         self._postponement = None
         self._failure = reason
@@ -231,9 +287,43 @@ class AsyncJob[V]:
             await move_if_ours(checked_kind("tx", tx, AsyncTxn))
             self._lease.ends_with = tx
 
-    def _stored(self, value: bytes, *, uses_attempt: bool) -> Stored:
+    def _stored(self, value: bytes) -> Stored:
+        """The job without this attempt."""
+        return Stored(self._id, value, int(self._attempts) - 1, replace(self._history, has_expired=False))
+
+    def _failed(self, value: bytes, reason: str, error: BaseException | None) -> Stored:
+        """The job after this attempt has failed."""
         history = replace(self._history, has_expired=False)
-        return Stored(self._id, value, int(self._attempts) - (not uses_attempt), history)
+        if self._running is not None:
+            history = history.after_attempt(self._ended_attempt(self._running).failed(reason, error))
+        return Stored(self._id, value, int(self._attempts), history)
+
+    def _ended_attempt(self, running: Running) -> Attempt:
+        took = timedelta(seconds=self._db.expiry_clock().now() - running.clock_s)
+        return Attempt(int(self._attempts), worker_name(), running.started, running.started + took)
+
+    def _outcome_puts(self, running: Running) -> list[Mutation]:
+        """The mutations that store the outcome of the finished job. Raises CodecError or LimitError."""
+        bytes_max = self._db.limits.value_bytes_max
+        try:
+            result = (
+                None if self._result is None else frozen(call_program(self.queue._codecs.result.encode, self._result))
+            )
+        except ValueError as error:
+            raise self._fatal(CodecError(f"the result cannot be encoded: {error}")) from error
+        if result is not None and len(result) > bytes_max:
+            raise self._fatal(LimitError("value_bytes_max", bytes_max, len(result)))
+
+        attempt = self._ended_attempt(running)
+        history = self._history.after_attempt(attempt)
+        outcome = Outcome(self._id, "finished", attempt.ended, attempt.number, history)
+        return self._keys.outcome_puts(outcome, running.raw, result, bytes_max)
+
+    def _fatal(self, error: NokvError) -> NokvError:
+        """Record that the outcome cannot be stored, so that the job becomes a dead job."""
+        self._failure = f"the job is done, but its result cannot be stored: {error}"
+        self._is_fatal = True
+        return error
 
     async def _count_attempt(self, *, is_counted: bool) -> None:
         """Store whether this attempt counts if the claim expires. Only a counted attempt may begin.
@@ -317,7 +407,10 @@ class AsyncJob[V]:
         try:
             self._is_finished = await retries.run(attempt) or may_have_ended
         except BaseException as error:
-            await clean_up(attempt, after=error, within_s=self._lease.terms.ttl)
+            if self._is_fatal:
+                await self._end_unfinished(error_text(error), error)
+            else:
+                await clean_up(attempt, after=error, within_s=self._lease.terms.ttl)
             raise
         if not self._is_finished and not (retries.has_failed and self._may_be_finished):
             if self._raises_if_lost:
@@ -341,7 +434,7 @@ class AsyncJob[V]:
         async def end(tx: AsyncTxn) -> None:
             await remove_lease(tx, self._lease.terms)
             if not self._has_committed and await self._is_ours(tx, needs_claim=False):
-                await self._move(tx, reason)
+                await self._move(tx, reason, error)
 
         within_s = self._lease.terms.ttl
         # After a KeyboardInterrupt, a cancellation or the like, the program may be about to exit. So end the job with
@@ -380,14 +473,20 @@ class AsyncJob[V]:
         """Remove the job with its claim, if it is still ours."""
         values = self._ownership(needs_claim=needs_claim)
         keys = self._keys.of_job(self._id)
-        history_keys = await self._histories.keys_to_delete(self._id) if self._id[MARK] == MOVED else ()
+        history_keys = await self._histories.keys_to_delete(self._id) if has_moved(self._id) else ()
         keys += history_keys
         deletes = [*[Mutation(MutationOp.DELETE, key) for key in keys], *self._lease.terms.removal()]
-        write = Write(deletes, list(map(Condition, values, values.values(), strict=True)))
+        outcome = [] if self._running is None else self._outcome_puts(self._running)
+        write = Write(deletes + outcome, list(map(Condition, values, values.values(), strict=True)))
         try:
-            return await commit_if(self._db, write)
+            if not outcome:
+                return await commit_if(self._db, write)
+            with draining():
+                return await commit_if(self._db, write)
         except REFUSALS as refusal:
             if not history_keys:
+                if outcome:
+                    self._fatal(refusal)
                 raise
             self._histories.note_refusal(refusal)
         finally:
@@ -403,15 +502,19 @@ class AsyncJob[V]:
             await remove_lease(tx, self._lease.terms)
             if value is None or not is_ours:
                 return False
-            await move_job(tx, self._histories, self._stored(value, uses_attempt=False), due)
+            await move_job(tx, self._histories, self._stored(value), due)
             self._may_be_finished = True
             return True
 
         return await self._histories.transact(move)
 
-    async def _move(self, tx: AsyncTxn, reason: str) -> None:
+    async def _move(self, tx: AsyncTxn, reason: str, error: BaseException | None) -> None:
+        policy = self._policy
+        if self._is_fatal and self._failure is not None:
+            policy = policy._replace(max_attempts=1)
+            reason = self._failure
         if (value := await tx.get(self._key)) is not None:
-            await fail_job(tx, self._histories, self._policy, self._stored(value, uses_attempt=True), reason)
+            await fail_job(tx, self._histories, policy, self._failed(value, reason, error), reason)
 
 
 class AsyncJobs[V](list[AsyncJob[V]]):
@@ -445,7 +548,7 @@ class AsyncJobs[V](list[AsyncJob[V]]):
                 ):
                     await job._give_back(tx)
                 elif await remove_lease(tx, job._lease.terms):
-                    await job._move(tx, error_text(error))
+                    await job._move(tx, error_text(error), error)
 
         if not unused:
             return

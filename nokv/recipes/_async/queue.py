@@ -1,14 +1,15 @@
 """A queue of jobs for any number of workers, which may die at any time. `queue_layout` describes its keys.
 
 Each job is a key, in the order in which the jobs are due. A worker takes the first job without a claim, and writes the
-claim: a lease (`claiming`). `job_keys` and `schedules` add jobs that have a name.
+claim: a lease (`claiming`). `job_keys` and `schedules` add jobs that have a name, and `outcomes` finds a job by its id.
 """
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from contextlib import suppress
 from copy import copy
-from datetime import datetime, timedelta, tzinfo
+from datetime import datetime, tzinfo
 from functools import partial
-from typing import Final, Self, get_args
+from typing import Any, Final, Self, get_args
 
 from nokv.client._async.client import AsyncClient
 from nokv.client._async.interface import COUNT_PAGE, count_pairs, refuse_in_transaction
@@ -16,17 +17,20 @@ from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client.compound import CompoundCall
 from nokv.client.errors import CodecError, LimitError, PermissionDeniedError, UnreachableError, UsageError, no_job_error
 from nokv.client.hooks import observed
-from nokv.client.limits import BytesLike, as_bytes, frozen
+from nokv.client.limits import BytesLike, Duration, as_bytes, checked_seconds, checked_ttl, frozen
 from nokv.client.outcome import Outcome, report
-from nokv.client.spaces.codecs import Codec
+from nokv.client.spaces.codecs import Codec, Json
+from nokv.proto.formats import OUTCOMES_FORMAT
+from nokv.proto.ids import Ts, physical_ms
 from nokv.proto.kv import CLAIMED_ITEMS_MAX
 from nokv.proto.region import printable
-from nokv.recipes._async.job import AsyncJob, AsyncJobs
+from nokv.recipes._async.job import AsyncJob, AsyncJobs, Running
 from nokv.recipes._async.jobs.claiming import NextJobs
 from nokv.recipes._async.jobs.histories import REFUSALS, Histories
 from nokv.recipes._async.jobs.inspection import count_jobs, find_entries, list_jobs, read_dead
 from nokv.recipes._async.jobs.job_keys import cancel_keyed, put_keyed
 from nokv.recipes._async.jobs.job_writes import Stored, add_job, make_due, remove_dead, revive_job
+from nokv.recipes._async.jobs.outcomes import cancel_by_id, read_job, wait_for_end
 from nokv.recipes._async.jobs.schedules import (
     count_future_jobs,
     describe_change,
@@ -38,16 +42,16 @@ from nokv.recipes._async.jobs.sweeping import Sweeper
 from nokv.recipes._async.leases.lease import AsyncLease, Keeper
 from nokv.recipes._async.leases.line import Waiter
 from nokv.recipes._async.retries import ISOLATION, Gate, Retries, log, transact
-from nokv.recipes.arguments import checked_delay, checked_due, checked_kind, checked_limit, checked_text
+from nokv.recipes.arguments import checked_delay, checked_due, checked_id, checked_kind, checked_limit, checked_text
+from nokv.recipes.attempt_log import Kept
 from nokv.recipes.errors import DeclinedError, decoded_or_none
-from nokv.recipes.jobs.claims import Hints, LastCall, Undecodable
+from nokv.recipes.jobs.claims import Claimed, Hints, LastCall, Undecodable, additions_to
 from nokv.recipes.jobs.cron import check_steps, without_alias
-from nokv.recipes.jobs.states import JobState, QueuedJob, QueueStats
+from nokv.recipes.jobs.states import Codecs, JobState, QueuedJob, QueueStats
 from nokv.recipes.leases.lease_terms import TTL_S, checked_lease_ttl
 from nokv.recipes.queue_layout import (
     KEYED,
-    KIND,
-    NOW,
+    NO_KEY,
     SCHEDULED,
     TS_DIGITS,
     DeadJob,
@@ -56,7 +60,10 @@ from nokv.recipes.queue_layout import (
     RetryPolicy,
     Schedule,
     job_id_at,
+    kind_of,
     new_suffix,
+    suffix_of,
+    time_of,
 )
 
 KEYS_PER_JOB: Final = 8
@@ -65,6 +72,7 @@ RETRIED_TOGETHER_MAX: Final = 64
 """The most jobs that one transaction of `retry` moves. It conflicts with a worker that takes one of them."""
 SHORT_QUEUE_JOBS: Final = 5000
 """`size` reads the keys of up to this many jobs in one page, before it lets the workers count."""
+ANY_JSON: Final = Json[Any](object)
 
 
 @observed("_db", lambda self, call: ("queue", self._prefix, call), __anext__="get", _get_through="get")
@@ -80,7 +88,8 @@ class AsyncQueue[V](AsyncIterator[AsyncJob[V]]):
 
     - A job is done at least once: if a worker dies, another one gets the job `ttl` seconds later.
     - A job is finished exactly once. `job.finish(tx)` does it together with the writes of a transaction.
-    - Jobs are taken in the order in which they are due, except by idle workers that wake at the same moment.
+    - Due jobs are taken by priority, and then in the order in which they are due, except by idle workers that wake at
+      the same moment.
     - A job that fails moves to the end of the queue. After `max_attempts` it becomes a dead job.
     - Idle workers get jobs in the order in which they began to wait. A new job wakes one of them.
     - The loop continues after an outage, a lost claim, or a job that cannot be decoded.
@@ -92,9 +101,11 @@ class AsyncQueue[V](AsyncIterator[AsyncJob[V]]):
         prefix: BytesLike,
         value: Codec[V],
         *,
-        ttl: float = TTL_S,
-        backoff: float | Callable[[int], float | timedelta] | None = None,
+        ttl: Duration = TTL_S,
+        backoff: Duration | Callable[[int], Duration] | None = None,
         max_attempts: int | None = None,
+        keep: Duration | None = None,
+        result: Codec[Any] = ANY_JSON,
     ) -> None:
         """The constructor sends no request.
 
@@ -106,6 +117,8 @@ class AsyncQueue[V](AsyncIterator[AsyncJob[V]]):
                 each further attempt, up to 10 minutes. A function gets the number of the failed attempt, from 1, and
                 returns the pause.
             max_attempts: how often the workers of this object try a job before it is dead. None means no limit.
+            keep: seconds for which the outcome of a job is kept after its end. `job`, `wait` and `cancel(id=)` need it.
+            result: the codec of the results. The default is JSON.
 
         Raises:
             UsageError: an argument is invalid.
@@ -117,7 +130,11 @@ class AsyncQueue[V](AsyncIterator[AsyncJob[V]]):
             raise UsageError("the prefix of the queue is empty: give at least one byte")
         self._keys = QueueKeys(self._prefix)
         self._codec = value
-        self._ttl = checked_lease_ttl(ttl)
+        self._codecs = Codecs(value, result)
+        self._ttl = ttl = checked_lease_ttl(checked_seconds("a ttl", ttl))
+        if keep is not None and not checked_delay("keep", keep):
+            raise UsageError("keep must be above 0 seconds; None keeps no outcomes")
+        self._kept = None if keep is None else Kept(checked_ttl(checked_delay("keep", keep)))
         if max_attempts is not None and not isinstance(max_attempts, int):
             raise TypeError(f"max_attempts must be an int, not {type(max_attempts).__name__}")
         if max_attempts is not None and max_attempts < 1:
@@ -131,7 +148,8 @@ class AsyncQueue[V](AsyncIterator[AsyncJob[V]]):
         self._may_write_receipts = True
         self._hints = Hints()
         self._sweeper = Sweeper(db, self._keys)
-        self._histories = Histories(db, self._keys)
+        self._histories = Histories(db, self._keys, self._kept)
+        self._additions = additions_to(self._prefix)
         self._target: AsyncClient | AsyncTxn | None = None
         """The argument of `on`."""
 
@@ -157,6 +175,10 @@ class AsyncQueue[V](AsyncIterator[AsyncJob[V]]):
             refuse_in_transaction(self._db, "queue")
         return None if self._target is None or not isinstance(self._target, AsyncTxn) else self._target
 
+    def _check_keeps(self, call: str) -> None:
+        if self._kept is None:
+            raise UsageError(f"{call} needs a queue that keeps outcomes: give it keep=, such as keep=timedelta(days=1)")
+
     def _check_separate(self, method: str) -> None:
         if self._transaction(None) is not None:
             raise UsageError(f"{method} cannot be a part of a transaction: use queue.on(db)")
@@ -166,8 +188,9 @@ class AsyncQueue[V](AsyncIterator[AsyncJob[V]]):
         value: V,
         *,
         tx: AsyncTxn | None = None,
-        delay: float = 0.0,
+        delay: Duration = 0.0,
         at: datetime | None = None,
+        priority: int = 0,
         key: str | None = None,
         replace: bool = False,
     ) -> str:
@@ -177,6 +200,7 @@ class AsyncQueue[V](AsyncIterator[AsyncJob[V]]):
         Args:
             delay: seconds after the commit before a worker can take the job.
             at: the time from which a worker can take the job, with a zone. A past time means now.
+            priority: from -100 to 100. Among the due jobs, a higher priority goes first.
             key: a name for `cancel`. If a job with this key waits and was never taken, that job stays, and this call
                 returns its id. A worker gets that job only after `tx` has committed, or else `tx` has a conflict.
             replace: remove that waiting job instead, and add the new one.
@@ -187,60 +211,79 @@ class AsyncQueue[V](AsyncIterator[AsyncJob[V]]):
             NokvError: the request has failed.
         """
         if key is not None:
+            due = checked_due(delay, at, priority)
             put = partial(
                 put_keyed,
-                keys=self._keys,
+                histories=self._histories,
                 key=checked_text("key", key),
                 value=frozen(self._codec.encode(value)),
-                due=checked_due(delay, at),
+                due=due,
                 replaces=replace,
             )
+            if due.lane or self._kept is not None:
+                await self._db.require_format(OUTCOMES_FORMAT)
             return (await self._add_labelled(tx, put)).decode()
         if replace:
             raise UsageError("replace=True needs the key of the job that it replaces")
+        # Defaults are left out, because a subclass may override `put_many` without these arguments.
+        if priority != 0:
+            return (await self.put_many((value,), tx=tx, delay=delay, at=at, priority=priority))[0]
         if at is not None:
             return (await self.put_many((value,), tx=tx, delay=delay, at=at))[0]
-        # `at` is left out, because a subclass may override `put_many` without this argument.
         return (await self.put_many((value,), tx=tx, delay=delay))[0]
 
     async def put_many(
-        self, values: Iterable[V], *, tx: AsyncTxn | None = None, delay: float = 0.0, at: datetime | None = None
+        self,
+        values: Iterable[V],
+        *,
+        tx: AsyncTxn | None = None,
+        delay: Duration = 0.0,
+        at: datetime | None = None,
+        priority: int = 0,
     ) -> list[str]:
         """Add all these jobs or none, in their order, and return their ids. See `put`.
 
         Raises:
-            LimitError: the jobs exceed the limits of one request (10,000 keys; a delayed job has two).
+            LimitError: the jobs exceed the limits of one request (10,000 keys). A delay adds one key to each job,
+                and `keep` two.
         """
         if type(values) is not tuple and isinstance(values, str | bytes | Mapping):
             raise TypeError(f"pass a list of jobs, not {values!r:.80}; put() adds one job")
         db = self._db
-        due = checked_due(delay, at)
-        is_delayed = due != NOW
+        due = checked_due(delay, at, priority)
+        label = None if self._kept is None else Label("", kept=self._kept)
+        kind = b"" if label is None else NO_KEY
+        keys_per_job = 1 + (due.delay_s > 0 or due.at_ms > 0) + 2 * (label is not None)
         jobs = [
-            (new_suffix(), data if type(data) is bytes else frozen(data)) for data in map(self._codec.encode, values)
+            (kind + new_suffix(), data if type(data) is bytes else frozen(data))
+            for data in map(self._codec.encode, values)
         ]
 
         async def add(tx: AsyncTxn) -> None:
             for suffix, encoded in jobs:
-                await add_job(tx, self._keys, suffix, encoded, due)
+                await add_job(tx, self._keys, suffix, encoded, due, label)
 
-        if (tx := self._transaction(tx)) is not None:
+        tx = self._transaction(tx)
+        if due.lane or label is not None:
+            await db.require_format(OUTCOMES_FORMAT)
+        if tx is not None:
             await add(tx)
-        elif (written := len(jobs) * (2 if is_delayed else 1)) > db.limits.txn_keys_max:
+        elif (written := len(jobs) * keys_per_job) > db.limits.txn_keys_max:
             raise LimitError("txn_keys_max", db.limits.txn_keys_max, written)
         elif jobs:
-            await (db.attempts(isolation=ISOLATION).run(add) if is_delayed else self._enqueue(jobs))
+            await (db.attempts(isolation=ISOLATION).run(add) if keys_per_job > 1 else self._enqueue(jobs, due.lane))
+        self._additions.count += 1
         return [suffix.decode() for suffix, _encoded in jobs]
 
-    async def _enqueue(self, jobs: list[tuple[bytes, bytes]]) -> None:
+    async def _enqueue(self, jobs: list[tuple[bytes, bytes]], lane: bytes) -> None:
         receipt = self._keys.new_receipt() if self._may_write_receipts else b""
         try:
-            await self._db.enqueue(self._keys.jobs, jobs, receipt=receipt)
+            await self._db.enqueue(self._keys.jobs + lane, jobs, receipt=receipt)
         except PermissionDeniedError as error:
             if error.outcome != "not_applied" or not receipt:
                 raise
             self._may_write_receipts = False  # the user may have rights only for the keys of jobs
-            await self._enqueue(jobs)
+            await self._enqueue(jobs, lane)
 
     async def size(self) -> int:
         """The number of jobs that are neither finished nor dead, including delayed ones. The future times of schedules
@@ -277,8 +320,8 @@ class AsyncQueue[V](AsyncIterator[AsyncJob[V]]):
         """Count the jobs in each state, and find the age of the oldest due job. Each job takes about 10 µs.
 
         Args:
-            limit: count at most this many due jobs, and as many delayed, retrying and dead jobs. The result names the
-                numbers that are then only `lower_bounds`.
+            limit: count at most this many due jobs, and as many delayed and retrying jobs, of each priority, and as
+                many dead jobs. The result names the numbers that are then only `lower_bounds`.
 
         Raises:
             UsageError: the limit is invalid.
@@ -289,11 +332,15 @@ class AsyncQueue[V](AsyncIterator[AsyncJob[V]]):
             stats, _oldest_id = await count_jobs(snapshot, self._keys, limit)
         return stats
 
-    async def jobs(self, state: JobState | None = None, limit: int | None = None) -> list[QueuedJob[V]]:
+    async def jobs(
+        self, state: JobState | None = None, limit: int | None = None, *, after: str | None = None
+    ) -> list[QueuedJob[V]]:
         """The first `limit` jobs with their errors, in the order of the queue. Dead jobs come last.
 
         Args:
             state: only "ready", "running", "delayed", "retrying" or "dead" jobs. Retrying jobs are delayed, too.
+                "finished" and "cancelled" list the kept outcomes instead, in the order of their ids.
+            after: the `position` of the last job of the previous page.
 
         Raises:
             UsageError: an argument is invalid.
@@ -301,9 +348,43 @@ class AsyncQueue[V](AsyncIterator[AsyncJob[V]]):
         """
         if state is not None and state not in get_args(JobState):
             raise UsageError(f"state must be one of {', '.join(get_args(JobState))}, not {state!r:.80}")
+        if state in ("finished", "cancelled"):
+            self._check_keeps(f"jobs({state!r})")
         checked_limit(limit)
+        last_key = b"" if after is None else self._key_at(after)
         async with self._db.snapshot() as snapshot:
-            return await list_jobs(snapshot, self._keys, self._codec, state, limit)
+            return await list_jobs(snapshot, self._keys, self._codecs, state, limit, last_key)
+
+    def _key_at(self, position: str) -> bytes:
+        keys = self._keys
+        with suppress(ValueError):
+            key = self._prefix + bytes.fromhex(checked_text("after", position))
+            if key.startswith((keys.jobs, keys.dead_jobs, keys.outcomes)):
+                return key
+        raise UsageError(f"after must be the position of a job from jobs(), not {position!r:.80}")
+
+    async def job(self, id: str) -> QueuedJob[V] | None:
+        """The job with the id that `put` has returned, in any state, or None if it is unknown or its outcome has
+        expired. The queue must have `keep`.
+
+        Raises:
+            CodecError: the codec cannot read the result.
+            NokvError: the request has failed.
+        """
+        self._check_keeps("job")
+        return await transact(self._db, read_job, self._histories, self._codecs, checked_id(id))
+
+    async def wait(self, id: str, timeout: Duration | None = None) -> QueuedJob[V]:
+        """Wait until a job is finished, dead or cancelled, also during an outage, and return it. See `job`.
+
+        Raises:
+            JobNotFoundError: the job is unknown, or its outcome has expired.
+            TimeoutError: the job has not ended within `timeout` seconds.
+            NokvError: the cluster has not answered within the timeout, or a retry cannot help.
+        """
+        self._check_keeps("wait")
+        timeout_s = None if timeout is None else checked_seconds("timeout", timeout)
+        return await wait_for_end(self._db, self._histories, self._codecs, id, timeout_s)
 
     async def retry(self, job: QueuedJob[V] | str | None = None) -> int:
         """Make all jobs that wait for a retry due now, or only this job or the one with this id. Returns their number.
@@ -318,7 +399,7 @@ class AsyncQueue[V](AsyncIterator[AsyncJob[V]]):
         wanted = job.id if isinstance(job, QueuedJob) else job
         async with self._db.snapshot() as snapshot:
             entries = await find_entries(snapshot, self._keys, "retrying", None)
-        job_ids = [entry.job_id for entry in entries if wanted in (None, entry.job_id[TS_DIGITS:].decode())]
+        job_ids = [entry.job_id for entry in entries if wanted in (None, suffix_of(entry.job_id).decode())]
 
         size = min(RETRIED_TOGETHER_MAX, max(1, self._db.limits.txn_keys_max // (2 * KEYS_PER_JOB)))
         position = 0
@@ -331,17 +412,29 @@ class AsyncQueue[V](AsyncIterator[AsyncJob[V]]):
                 count += moved
                 if moved:
                     call.note_applied()
+                    self._additions.count += 1
         return count
 
     # ---- keys and schedules -----------------------------------------------------------------------------------------
 
-    async def cancel(self, key: str, *, tx: AsyncTxn | None = None) -> bool:
+    async def cancel(self, key: str | None = None, *, id: str | None = None, tx: AsyncTxn | None = None) -> bool:
         """Remove the waiting jobs with this key, including retries, and return whether there were any. A job that a
         worker has already claimed keeps running. With `tx` the jobs are removed when that transaction commits.
+
+        Args:
+            id: remove the job with this id instead, if it waits. The queue must have `keep`.
 
         Raises:
             NokvError: the request has failed.
         """
+        if (key is None) == (id is None):
+            raise TypeError("cancel takes either a key or id=")
+        if id is not None:
+            self._check_keeps("cancel(id=)")
+            return await self._remove_labelled(
+                tx, partial(cancel_by_id, histories=self._histories, suffix=checked_id(id))
+            )
+        assert key is not None
         remove = partial(cancel_keyed, histories=self._histories, key=checked_text("key", key))
         return await self._remove_labelled(tx, remove)
 
@@ -394,6 +487,7 @@ class AsyncQueue[V](AsyncIterator[AsyncJob[V]]):
 
     async def _add_labelled[R](self, tx: AsyncTxn | None, add: Callable[[AsyncTxn], Awaitable[R]]) -> R:
         self._sweeper.note_label()
+        self._additions.count += 1
         if (tx := self._transaction(tx)) is None:
             return await self._db.attempts(isolation=ISOLATION, lazy=True).run(add)
         return await add(tx)
@@ -416,7 +510,7 @@ class AsyncQueue[V](AsyncIterator[AsyncJob[V]]):
             except CodecError as error:
                 log.warning("%s", error)
 
-    async def get(self, timeout: float | None = None) -> AsyncJob[V]:
+    async def get(self, timeout: Duration | None = None) -> AsyncJob[V]:
         """Claim the next job, and wait until there is one, also during an outage. Use the result in a `with` block.
 
         Raises:
@@ -427,7 +521,9 @@ class AsyncQueue[V](AsyncIterator[AsyncJob[V]]):
         """
         return (await self._get(1, timeout, raises_if_lost=True))[0]
 
-    async def get_many(self, limit: int, timeout: float | None = None, *, error_fails_all: bool = True) -> AsyncJobs[V]:
+    async def get_many(
+        self, limit: int, timeout: Duration | None = None, *, error_fails_all: bool = True
+    ) -> AsyncJobs[V]:
         """Claim the next jobs that are free: at least one, and at most `limit` or 256. See `get`.
 
         Use the list and each job in `with` blocks. A job that is tried again is returned in a list of its own, so a job
@@ -460,7 +556,7 @@ class AsyncQueue[V](AsyncIterator[AsyncJob[V]]):
             raise
 
     async def _get(
-        self, limit: int, timeout: float | None, *, raises_if_lost: bool, gate: Gate | None = None
+        self, limit: int, timeout: Duration | None, *, raises_if_lost: bool, gate: Gate | None = None
     ) -> AsyncJobs[V]:
         db = self._db
         keys = self._keys
@@ -502,7 +598,7 @@ class AsyncQueue[V](AsyncIterator[AsyncJob[V]]):
         keeper = Keeper()
         for job in taken.jobs:
             key = keys.jobs + job.job_id
-            if job.job_id[KIND] in (KEYED, SCHEDULED):
+            if kind_of(job.job_id) in (KEYED, SCHEDULED):
                 self._sweeper.note_label()
             if not isinstance(job, Undecodable):
                 lease = AsyncLease(db, job.claim, written, keeper)
@@ -518,6 +614,7 @@ class AsyncQueue[V](AsyncIterator[AsyncJob[V]]):
                         raises_if_lost=raises_if_lost,
                         queue=self,
                         history=job.history,
+                        running=None if job.history is None or job.history.kept is None else self._running(job),
                     )
                 )
                 continue
@@ -528,6 +625,9 @@ class AsyncQueue[V](AsyncIterator[AsyncJob[V]]):
             log.warning("%s", error)
         keeper.start(db, self._ttl, written)
         return jobs
+
+    def _running(self, job: Claimed[V]) -> Running:
+        return Running(job.raw, time_of(physical_ms(Ts(job.claimed_ts))), self._db.expiry_clock().now())
 
     # ---- dead jobs --------------------------------------------------------------------------------------------------
 
@@ -544,8 +644,9 @@ class AsyncQueue[V](AsyncIterator[AsyncJob[V]]):
             for job_id, raw, attempts, error in found
         ]
 
-    async def requeue(self, job: DeadJob[V] | QueuedJob[V] | str) -> bool:
-        """Move a dead job, or the one with this id, to the end of the queue. Its attempts count from 1 again.
+    async def requeue(self, job: DeadJob[V] | QueuedJob[V] | str, *, tx: AsyncTxn | None = None) -> bool:
+        """Move a dead job, or the one with this id, to the end of the queue. Its attempts count from 1 again. With
+        `tx` this happens when that transaction commits.
 
         Returns False if it is not among the dead jobs. With the id from `put`, this reads the keys of the dead jobs.
 
@@ -559,30 +660,33 @@ class AsyncQueue[V](AsyncIterator[AsyncJob[V]]):
                 await revive_job(tx, self._histories, removed)
             return removed is not None
 
-        self._check_separate("requeue")
-        return await self._histories.transact(move)
+        self._additions.count += 1
+        tx = self._transaction(tx)
+        return await (self._histories.transact(move) if tx is None else move(tx))
 
-    async def discard(self, job: DeadJob[V] | QueuedJob[V] | str) -> bool:
-        """Delete a dead job, or the one with this id. Returns False if it is not among the dead jobs.
+    async def discard(self, job: DeadJob[V] | QueuedJob[V] | str, *, tx: AsyncTxn | None = None) -> bool:
+        """Delete a dead job, or the one with this id. Returns False if it is not among the dead jobs. With `tx` this
+        happens when that transaction commits. A kept outcome stays until it expires.
 
         Raises:
             NokvError: the request has failed.
         """
-        self._check_separate("discard")
-        return await self._histories.transact(partial(self._remove_dead, job=job)) is not None
+        remove = partial(self._remove_dead, job=job)
+        tx = self._transaction(tx)
+        return await (self._histories.transact(remove) if tx is None else remove(tx)) is not None
 
     async def _remove_dead(self, tx: AsyncTxn, job: DeadJob[V] | QueuedJob[V] | str) -> Stored | None:
         """Delete a dead job. Returns None if there is no such dead job."""
-        if isinstance(job, QueuedJob):
-            job = job.id
-        if not isinstance(job, DeadJob | str):
+        if not isinstance(job, DeadJob | QueuedJob | str):
             raise TypeError(f"a dead job must be a result of dead() or its id, not {type(job).__name__}")
         prefix = self._keys.dead_jobs
-        job_id = (job if isinstance(job, str) else job.id).encode(errors="replace")
+        suffix = job_id = (job if isinstance(job, str) else job.id).encode(errors="replace")
+        if isinstance(job, QueuedJob) and job.state == "dead":
+            job_id = (self._prefix + bytes.fromhex(job.position)).removeprefix(prefix)
         raw = await tx.get(prefix + job_id)
-        if raw is None and isinstance(job, str):
-            async for key, _ in tx.scan(prefix=prefix, keys_only=True):
-                if key[len(prefix) + TS_DIGITS :] == job_id:
+        if raw is None and not isinstance(job, DeadJob):
+            async for key, _ in tx.scan(prefix=prefix, keys_only=True, isolation="snapshot"):
+                if key[len(prefix) + TS_DIGITS :] == suffix:
                     job_id = key.removeprefix(prefix)
                     raw = await tx.get(key)
                     break

@@ -6,7 +6,7 @@
 import os
 from asyncio import CancelledError
 from collections.abc import Awaitable, Callable
-from datetime import datetime
+from datetime import datetime, timedelta
 from functools import cached_property, partial
 from types import TracebackType
 from typing import Final, NamedTuple, Self
@@ -15,20 +15,31 @@ from msgspec.structs import replace
 
 from nokv.client._sync.client import Client
 from nokv.client._sync.transactions.txn import Txn
-from nokv.client.errors import NokvError, UsageError
+from nokv.client.errors import CodecError, LimitError, NokvError, UsageError
 from nokv.client.hooks import observed
+from nokv.client.limits import Duration, frozen
 from nokv.client.priority import draining
 from nokv.client.transactions.write import Write
 from nokv.proto.kv import Condition, Mutation, MutationOp
+from nokv.proto.lanes import priority_of
 from nokv.proto.region import printable
 from nokv.recipes._sync.jobs.histories import REFUSALS, Histories
 from nokv.recipes._sync.jobs.job_writes import Stored, fail_job, give_back_job, make_dead, move_job
 from nokv.recipes._sync.leases.lease import Lease, remove_lease
-from nokv.recipes._sync.retries import Retries, clean_up, commit_if, log, transact
+from nokv.recipes._sync.retries import Retries, add_to, clean_up, commit_if, log, transact
 from nokv.recipes.arguments import checked_delay, checked_kind
-from nokv.recipes.errors import WrongHandler, error_text
+from nokv.recipes.attempt_log import Attempt, worker_name
+from nokv.recipes.errors import WrongHandler, call_program, error_text
 from nokv.recipes.leases.lease_terms import TTL_S
-from nokv.recipes.queue_layout import MARK, MOVED, TS_DIGITS, Due, History, QueueKeys, RetryPolicy
+from nokv.recipes.queue_layout import (
+    Due,
+    History,
+    Outcome,
+    QueueKeys,
+    RetryPolicy,
+    has_moved,
+    suffix_of,
+)
 lazy from nokv.recipes._sync.queue import Queue
 
 DEFAULT_POLICY: Final = RetryPolicy(TTL_S)
@@ -54,6 +65,15 @@ class Postponement(NamedTuple):
         return self.tx is not None and self.tx.outcome == "rolled_back" and not self.tx.has_failed
 
 
+class Running(NamedTuple):
+    """What the outcome of a job needs to know about this attempt."""
+
+    raw: bytes
+    started: datetime
+    clock_s: float
+    """The client's expiry clock at the time `started`."""
+
+
 @observed("_db", lambda self, call: ("queue", self._key.rpartition(b"job:")[0], call), __exit__="end_job")
 class Job[V]:
     """A job that this program has claimed, for a `with` block. The job is finished at the end of the block. During an
@@ -76,9 +96,10 @@ class Job[V]:
         raises_if_lost: bool = True,
         queue: Queue[V] | None = None,
         history: History | None = None,
+        running: Running | None = None,
     ) -> None:
         """Programs get jobs from a queue. With `raises_if_lost`, the end of the block raises an error if the claim was
-        lost."""
+        lost. A job has `running` if its outcome is kept."""
         # Constant
         self._db = db
         prefix, _, self._id = key.rpartition(b"job:")
@@ -91,7 +112,8 @@ class Job[V]:
         self._attempts = b"%d" % attempt
         self._queue = queue
         self._read_history = history
-        self.id = self._id[TS_DIGITS:].decode("latin-1")
+        self._running = running
+        self.id = suffix_of(self._id).decode("latin-1")
         """The id that `put` has returned."""
         self.value = value
         """The value that was put into the queue."""
@@ -106,6 +128,9 @@ class Job[V]:
         self._postponement: Postponement | None = None
         self._failure: str | None = None
         """The error of the last call of `fail`, which may have failed itself."""
+        self._result: object = None
+        self._is_fatal = False
+        """Whether `_failure` says that the result cannot be stored. A retry would only repeat the job's work."""
         self._entered_pid = 0
         self._open_blocks = 0
         self._nested_error: BaseException | None = None
@@ -128,7 +153,25 @@ class Job[V]:
     @cached_property
     def key(self) -> str | None:
         """The key that `put` has given the job, also after `requeue`. None for other jobs and for schedules."""
-        return self._history.key
+        return self._history.key or None
+
+    @cached_property
+    def priority(self) -> int:
+        """The priority that `put` has given the job."""
+        return priority_of(self._id)
+
+    @cached_property
+    def log(self) -> tuple[Attempt, ...]:
+        """The last attempts including this one, if the job's outcome is kept."""
+        kept = self._history.kept
+        if kept is None or self._running is None:
+            return ()
+        return kept.log_of(self.attempt, Attempt(self.attempt, worker_name(), self._running.started))
+
+    @cached_property
+    def put_at(self) -> datetime | None:
+        """When the job was put, in UTC, if its outcome is kept."""
+        return None if self._history.kept is None else self._history.kept.put_at
 
     @cached_property
     def due(self) -> datetime | None:
@@ -149,29 +192,40 @@ class Job[V]:
     def _histories(self) -> Histories:
         return Histories(self._db, self._keys) if self._queue is None else self._queue._histories
 
-    def finish(self, tx: Txn | None = None) -> None:
+    def finish(self, tx: Txn | None = None, *, result: object = None) -> None:
         """Remove the job from the queue. With `tx` this happens when that transaction commits, with all its writes.
 
+        Args:
+            result: is stored in the same commit. The queue must keep outcomes.
+
         Raises:
+            CodecError, LimitError: the result cannot be stored. The end of the job's block makes it a dead job.
             LeaseLostError: the claim has expired, so another worker may have the job. Nothing is changed.
             NokvError: the request has failed.
         """
+        if result is not None and self._running is None:
+            raise UsageError("the queue keeps no results: give it keep=, such as keep=timedelta(days=1)")
+        self._result = result
         if tx is None:
             self._lease.stop()
             if not self._remove(needs_claim=True):
                 raise self._lease.lost()
             self._is_finished = True
         elif self._is_ours(checked_kind("tx", tx, Txn), needs_claim=True):
+            outcome = () if self._running is None else self._outcome_puts(self._running)
             # Deleting the claim here would conflict with its renewals, so the claim is removed later. If another worker
             # takes the job, this transaction still conflicts on the job's count of attempts.
             tx.delete_many((*self._keys.of_job(self._id), *self._histories.keys_to_delete(self._id)))
+            if outcome:
+                add_to(tx, outcome)
             self._lease.ends_with = tx
             self._postponement = None
             self._failure = None
+            self._is_fatal = False
         else:
             raise self._lease.lost()
 
-    def postpone(self, seconds: float, *, tx: Txn | None = None) -> None:
+    def postpone(self, seconds: Duration, *, tx: Txn | None = None) -> None:
         """Put the job back, so that it is due again after `seconds`. This attempt does not count, and the end of the
         job's block does not finish the job. With `tx` this happens when that transaction commits. If the transaction
         fails and the program catches the error, the end of the block postpones the job.
@@ -184,9 +238,10 @@ class Job[V]:
         due = Due(checked_delay("seconds", seconds))
 
         def move(tx: Txn, value: bytes) -> None:
-            move_job(tx, self._histories, self._stored(value, uses_attempt=False), due)
+            move_job(tx, self._histories, self._stored(value), due)
 
         self._postponement = Postponement(due, tx if isinstance(tx, Txn) else None)
+        self._is_fatal = False
         self._failure = None
         self._end_with(move, tx)
 
@@ -204,7 +259,8 @@ class Job[V]:
         reason = error_text(error) if isinstance(error, BaseException) else str(error)
 
         def move(tx: Txn, value: bytes) -> None:
-            make_dead(tx, self._histories, self._stored(value, uses_attempt=True), reason)
+            failed = self._failed(value, reason, error if isinstance(error, BaseException) else None)
+            make_dead(tx, self._histories, failed, reason)
 
         self._postponement = None
         self._failure = reason
@@ -234,9 +290,43 @@ class Job[V]:
             move_if_ours(checked_kind("tx", tx, Txn))
             self._lease.ends_with = tx
 
-    def _stored(self, value: bytes, *, uses_attempt: bool) -> Stored:
+    def _stored(self, value: bytes) -> Stored:
+        """The job without this attempt."""
+        return Stored(self._id, value, int(self._attempts) - 1, replace(self._history, has_expired=False))
+
+    def _failed(self, value: bytes, reason: str, error: BaseException | None) -> Stored:
+        """The job after this attempt has failed."""
         history = replace(self._history, has_expired=False)
-        return Stored(self._id, value, int(self._attempts) - (not uses_attempt), history)
+        if self._running is not None:
+            history = history.after_attempt(self._ended_attempt(self._running).failed(reason, error))
+        return Stored(self._id, value, int(self._attempts), history)
+
+    def _ended_attempt(self, running: Running) -> Attempt:
+        took = timedelta(seconds=self._db.expiry_clock().now() - running.clock_s)
+        return Attempt(int(self._attempts), worker_name(), running.started, running.started + took)
+
+    def _outcome_puts(self, running: Running) -> list[Mutation]:
+        """The mutations that store the outcome of the finished job. Raises CodecError or LimitError."""
+        bytes_max = self._db.limits.value_bytes_max
+        try:
+            result = (
+                None if self._result is None else frozen(call_program(self.queue._codecs.result.encode, self._result))
+            )
+        except ValueError as error:
+            raise self._fatal(CodecError(f"the result cannot be encoded: {error}")) from error
+        if result is not None and len(result) > bytes_max:
+            raise self._fatal(LimitError("value_bytes_max", bytes_max, len(result)))
+
+        attempt = self._ended_attempt(running)
+        history = self._history.after_attempt(attempt)
+        outcome = Outcome(self._id, "finished", attempt.ended, attempt.number, history)
+        return self._keys.outcome_puts(outcome, running.raw, result, bytes_max)
+
+    def _fatal(self, error: NokvError) -> NokvError:
+        """Record that the outcome cannot be stored, so that the job becomes a dead job."""
+        self._failure = f"the job is done, but its result cannot be stored: {error}"
+        self._is_fatal = True
+        return error
 
     def _count_attempt(self, *, is_counted: bool) -> None:
         """Store whether this attempt counts if the claim expires. Only a counted attempt may begin.
@@ -320,7 +410,10 @@ class Job[V]:
         try:
             self._is_finished = retries.run(attempt) or may_have_ended
         except BaseException as error:
-            clean_up(attempt, after=error, within_s=self._lease.terms.ttl)
+            if self._is_fatal:
+                self._end_unfinished(error_text(error), error)
+            else:
+                clean_up(attempt, after=error, within_s=self._lease.terms.ttl)
             raise
         if not self._is_finished and not (retries.has_failed and self._may_be_finished):
             if self._raises_if_lost:
@@ -344,7 +437,7 @@ class Job[V]:
         def end(tx: Txn) -> None:
             remove_lease(tx, self._lease.terms)
             if not self._has_committed and self._is_ours(tx, needs_claim=False):
-                self._move(tx, reason)
+                self._move(tx, reason, error)
 
         within_s = self._lease.terms.ttl
         # After a KeyboardInterrupt, a cancellation or the like, the program may be about to exit. So end the job with
@@ -383,14 +476,20 @@ class Job[V]:
         """Remove the job with its claim, if it is still ours."""
         values = self._ownership(needs_claim=needs_claim)
         keys = self._keys.of_job(self._id)
-        history_keys = self._histories.keys_to_delete(self._id) if self._id[MARK] == MOVED else ()
+        history_keys = self._histories.keys_to_delete(self._id) if has_moved(self._id) else ()
         keys += history_keys
         deletes = [*[Mutation(MutationOp.DELETE, key) for key in keys], *self._lease.terms.removal()]
-        write = Write(deletes, list(map(Condition, values, values.values(), strict=True)))
+        outcome = [] if self._running is None else self._outcome_puts(self._running)
+        write = Write(deletes + outcome, list(map(Condition, values, values.values(), strict=True)))
         try:
-            return commit_if(self._db, write)
+            if not outcome:
+                return commit_if(self._db, write)
+            with draining():
+                return commit_if(self._db, write)
         except REFUSALS as refusal:
             if not history_keys:
+                if outcome:
+                    self._fatal(refusal)
                 raise
             self._histories.note_refusal(refusal)
         finally:
@@ -406,15 +505,19 @@ class Job[V]:
             remove_lease(tx, self._lease.terms)
             if value is None or not is_ours:
                 return False
-            move_job(tx, self._histories, self._stored(value, uses_attempt=False), due)
+            move_job(tx, self._histories, self._stored(value), due)
             self._may_be_finished = True
             return True
 
         return self._histories.transact(move)
 
-    def _move(self, tx: Txn, reason: str) -> None:
+    def _move(self, tx: Txn, reason: str, error: BaseException | None) -> None:
+        policy = self._policy
+        if self._is_fatal and self._failure is not None:
+            policy = policy._replace(max_attempts=1)
+            reason = self._failure
         if (value := tx.get(self._key)) is not None:
-            fail_job(tx, self._histories, self._policy, self._stored(value, uses_attempt=True), reason)
+            fail_job(tx, self._histories, policy, self._failed(value, reason, error), reason)
 
 
 class Jobs[V](list[Job[V]]):
@@ -448,7 +551,7 @@ class Jobs[V](list[Job[V]]):
                 ):
                     job._give_back(tx)
                 elif remove_lease(tx, job._lease.terms):
-                    job._move(tx, error_text(error))
+                    job._move(tx, error_text(error), error)
 
         if not unused:
             return

@@ -15,25 +15,24 @@ def check_handler(handler: object) -> None:
         raise TypeError("the handler is a generator: remove its `yield`")
 
 
-async def call_handler[T](handler: Callable[[T], Awaitable[object]], job: T, timeout_s: float | None) -> None:
-    """Run a handler of the program, and cancel it after the timeout. It gets its own task, so that its context
-    variables and cancellations do not reach the next job."""
+async def call_handler[T](handler: Callable[[T], Awaitable[object]], job: T, timeout_s: float | None) -> object:
+    """Run a handler of the program, and return its result. It is cancelled after the timeout. It gets its own task, so
+    that its context variables and cancellations do not reach the next job."""
 
-    async def run() -> BaseException | None:
+    async def run() -> tuple[object, BaseException | None]:
         try:
             result: object = handler(job)
             if not inspect.isawaitable(result):
                 kind = type(result).__name__
                 raise WrongHandler(f"the handler has returned {kind}, which cannot be awaited: {WORK_HINT}")
-            await _run_returned(await result)
+            return await _run_returned(await result), None
         except (KeyboardInterrupt, SystemExit) as stop:  # a task that raises these ends the event loop
-            return stop
-        return None
+            return None, stop
 
     limit = asyncio.timeout(timeout_s)
     try:
         async with limit:
-            stop = await asyncio.create_task(run(), name="nokv-job")
+            result, stop = await asyncio.create_task(run(), name="nokv-job")
     except builtins.TimeoutError as error:
         if timeout_s is not None and limit.expired():
             raise overdue(timeout_s) from error.__cause__
@@ -45,10 +44,12 @@ async def call_handler[T](handler: Callable[[T], Awaitable[object]], job: T, tim
         raise
     if stop is not None:
         raise stop
+    return result
 
 
-async def _run_returned(result: object) -> None:
-    """Await the work that the handler has returned without `await`. Otherwise the job would be finished undone.
+async def _run_returned(result: object) -> object:
+    """Await the work that the handler has returned without `await`, and return its result. Otherwise the job would be
+    finished undone.
 
     Raises:
         WrongHandler: the result is a generator.
@@ -57,8 +58,9 @@ async def _run_returned(result: object) -> None:
         if inspect.iscoroutine(result):
             await asyncio.sleep(0)  # if the handler has given the coroutine to a task, that task starts it now
             if inspect.getcoroutinestate(result) != inspect.CORO_CREATED:
-                return
+                return None
         result = await result
     if inspect.isgenerator(result) or inspect.isasyncgen(result):
         text = f"the handler has returned the generator {result.__qualname__} instead of doing the job"
         raise WrongHandler(f"{text}: iterate over it in the handler")
+    return result

@@ -4,7 +4,9 @@
 import math
 from collections.abc import Sequence
 from enum import Enum, auto
+from random import Random
 from typing import Final, NamedTuple
+from weakref import WeakValueDictionary
 
 from msgspec import Struct
 from msgspec.structs import astuple
@@ -12,14 +14,28 @@ from msgspec.structs import astuple
 from nokv.client.results import KV
 from nokv.proto.ids import Ts
 from nokv.proto.kv import Claim, Line, Mark, MutationOp
+from nokv.proto.lanes import USUAL, lane_end, lane_of
 from nokv.proto.updates import Add, encode_steps
+from nokv.recipes.attempt_log import worker_name
 from nokv.recipes.leases.lease_terms import Terms, new_token, seconds_until
-from nokv.recipes.queue_layout import ATTEMPT, DELAYED, KEYED, KIND, SCHEDULED, History, QueueKeys, due_ms
+from nokv.recipes.queue_layout import (
+    ATTEMPT,
+    DELAYED,
+    KEYED,
+    SCHEDULED,
+    History,
+    QueueKeys,
+    due_ms,
+    kind_of,
+)
 
 PAGE: Final = 256
 """The most keys in one request."""
 SPARE_CLAIMS: Final = 16
 """In a queue with delayed jobs, a worker reads this many keys beyond those that it needed the last time."""
+
+SIGNED: Final = b"@"
+"""Separates the random number in a claim's token from the name of its worker."""
 
 _COUNT: Final = encode_steps((Add(1, None, None),))
 
@@ -32,20 +48,20 @@ class Claims(NamedTuple):
     retry_s: float
     """Seconds until the first claim expires or the next job is due."""
     end: bytes | None
-    is_last: bool
-    """Whether no job from `end` on is due."""
+    resume: bytes | None
+    """Where the search continues, or None if no job from `end` on is due."""
 
     @property
     def next_page(self) -> int:
         """How many keys the next read should get."""
-        if self.is_last and self.end is not None:
+        if self.resume is None and self.end is not None:
             return min(len(self.taken) + len(self.attempts) + SPARE_CLAIMS, PAGE)
         return PAGE
 
     @property
     def may_have_labels(self) -> bool:
         """Whether one of the jobs has a key or a schedule, to judge by its ID."""
-        return any(job_id[KIND] in (KEYED, SCHEDULED) for job_id in (*self.taken, self.end or b""))
+        return any(kind_of(job_id) in (KEYED, SCHEDULED) for job_id in (*self.taken, self.end or b""))
 
 
 class Free(NamedTuple):
@@ -78,6 +94,20 @@ class Hints(Struct):
     claims_page: int = PAGE
 
 
+class Additions:
+    """Counts the calls of this process that have added jobs to a queue. It is only a hint, so threads may race."""
+
+    count = 0
+
+
+_additions: Final[WeakValueDictionary[bytes, Additions]] = WeakValueDictionary()
+
+
+def additions_to(prefix: bytes) -> Additions:
+    """The counter that all queue objects with this prefix share."""
+    return _additions.setdefault(prefix, Additions())
+
+
 class Claimed[V](Struct, frozen=True):
     """A job that was claimed."""
 
@@ -85,6 +115,8 @@ class Claimed[V](Struct, frozen=True):
     value: V
     attempt: int
     claim: Terms
+    raw: bytes
+    claimed_ts: int
     history: History | None = None
     """None if the ID tells the history, as for most first attempts."""
 
@@ -107,9 +139,23 @@ class Taken[V](NamedTuple):
     """The key suffix of the ticket that the request adds if no job is free."""
 
     @staticmethod
-    def new(keys: QueueKeys, beside: bytes = b"", joins: bytes = b"") -> Taken[V]:
-        """Begin a try that has no jobs yet. See `QueueKeys.new_receipt` for `beside`."""
-        return Taken(b"%d" % new_token(), keys.new_receipt(beside), [], joins)
+    def new(keys: QueueKeys, beside: bytes = b"", joins: bytes = b"", *, is_signed: bool) -> Taken[V]:
+        """Begin a try that has no jobs yet. See `QueueKeys.new_receipt` for `beside`. A signed token names the
+        worker."""
+        signature = SIGNED + worker_name().encode() if is_signed else b""
+        return Taken(b"%d%s" % (new_token(), signature), keys.new_receipt(beside), [], joins)
+
+
+def worker_of(claim: bytes) -> str:
+    """The name of the worker in the value of a claim, or "" if the claim is not signed."""
+    return claim.partition(SIGNED)[2].decode()
+
+
+def first_by_rank(jobs: Sequence[Free], limit: int, random: Random) -> list[Free]:
+    """Choose up to `limit` of these jobs, which are in the order of the queue. If more jobs have the highest priority,
+    the choice among them is random."""
+    equals = [job for job in jobs if lane_of(job.job_id) == lane_of(jobs[0].job_id)]
+    return sorted(random.sample(equals, limit)) if len(equals) > limit else list(jobs[:limit])
 
 
 def claims_in(pairs: Sequence[KV], prefix: bytes, ts: int, size: int) -> Claims:
@@ -117,18 +163,23 @@ def claims_in(pairs: Sequence[KV], prefix: bytes, ts: int, size: int) -> Claims:
     taken = set[bytes]()
     attempts = dict[bytes, int]()
     retry_s = math.inf
+    resume = b""
     for pair in pairs:
         job_id, _, is_attempt = pair.key.removeprefix(prefix).partition(b":")
         if is_attempt:
             attempts[job_id] = int(pair.value)
             continue
         if pair.value == DELAYED and (delay_s := seconds_until(due_ms(job_id), ts)) > 0:
-            return Claims(taken, attempts, min(retry_s, delay_s), job_id, is_last=True)
+            retry_s = min(retry_s, delay_s)
+            if job_id >= USUAL:  # the last lane
+                return Claims(taken, attempts, retry_s, job_id, None)
+            resume = lane_end(job_id)
         taken.add(job_id)
         if pair.expire_ms:
             retry_s = min(retry_s, seconds_until(pair.expire_ms, ts))
-    is_last = len(pairs) < size
-    return Claims(taken, attempts, retry_s, None if is_last else job_id, is_last)
+    if len(pairs) < size:
+        return Claims(taken, attempts, retry_s, None, None)
+    return Claims(taken, attempts, retry_s, job_id, max(job_id, resume))
 
 
 def claim_request(keys: QueueKeys, terms: Terms, limit: int, listed_ts: int = 0, line: Line | None = None) -> Claim:

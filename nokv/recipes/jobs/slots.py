@@ -10,15 +10,18 @@ claimed job waits for its start, unless it must run alone.
 - At most one runner waits for each queue. So with `concurrency + queues - 1` runners, a free slot always has a runner.
 - A job whose claim has expired may have killed its last worker, so it runs *alone*. Its runner holds the job until the
   other jobs have ended, and no slot is free until the job has ended too.
+- With `until_idle`, no runner waits. An empty queue is asked again when this process has added a job to it, and when
+  all queues are empty and no job runs.
 """
 
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Literal
 
 from nokv.recipes.errors import DeclinedError
+from nokv.recipes.jobs.claims import Additions
 
 QueueOrder = Literal["priority", "turns"]
 
@@ -39,14 +42,17 @@ class Source:
     """What is known about a queue."""
 
     index: int
+    additions: Additions
     asking: int = 0
     streak: int = 0
     """The number of jobs that were claimed without waiting since the queue was last empty. Up to this many runners may
     ask at the same time, so a single job does not cause a request from every idle runner."""
     has_waiter: bool = False
     empty_after: int | None = None
-    """The value of `Slots.ended_jobs` when the queue was last found empty, for `until_idle`. A job that has ended since
-    then may have added jobs, so the queue must be asked again."""
+    """The value of `Slots.ended_jobs` when the queue was found empty, for `until_idle`. A job that has ended since then
+    may have added jobs, so the queue must be asked again before the end."""
+    seen_additions: int = 0
+    """The value of `additions` at that time."""
     has_started: bool = False
     """Whether the worker's credentials are taken to be valid for this queue. While this is False, a denied access ends
     the worker. It becomes True when the queue returns a job or accepts a ticket, or when another queue that has worked
@@ -58,7 +64,9 @@ class Source:
 class Slots:
     """The state that the runners of one call of `work` share."""
 
-    def __init__(self, queues: int, concurrency: int, order: QueueOrder, is_stopping: Callable[[], bool]) -> None:
+    def __init__(
+        self, queues: Sequence[Additions], concurrency: int, order: QueueOrder, is_stopping: Callable[[], bool]
+    ) -> None:
         # Constant
         self._concurrency = concurrency
         self._order = order
@@ -66,7 +74,7 @@ class Slots:
         self.lock = threading.RLock()
 
         # Volatile
-        self.sources = [Source(index) for index in range(queues)]
+        self.sources = [Source(index, additions) for index, additions in enumerate(queues)]
         self.idle: list[Runner] = []
         self.alone: list[Runner] = []
         """The runners whose jobs must run alone, in the order of their turns."""
@@ -90,12 +98,24 @@ class Slots:
         with self.lock:
             if self.alone and self.used == sum(runner.state is State.HOLDING for runner in self.alone):
                 self.alone[0].begin_turn()
+            self._doubt_empty_queues()
             while self.idle and self.has_free_slot and (source := self._next_source()):
                 self.idle.pop().ask(source)
 
+    def _doubt_empty_queues(self) -> None:
+        is_quiet = not self.used
+        for source in self.sources:
+            if source.empty_after not in (None, self.ended_jobs) and source.additions.count != source.seen_additions:
+                source.empty_after = None
+            is_quiet &= source.empty_after is not None
+        if is_quiet:
+            for source in self.sources:
+                if source.empty_after != self.ended_jobs:
+                    source.empty_after = None
+
     def _next_source(self) -> Source | None:
         for place, source in enumerate(self.sources, 1):
-            if source.has_waiter or source.empty_after == self.ended_jobs:
+            if source.has_waiter or source.empty_after is not None:
                 continue
             may_ask = source.asking < max(1, source.streak)
             if self._order == "priority":
@@ -121,6 +141,7 @@ class Runner:
         self.ticket = b""
         """The key of the runner's ticket in the queue's line of idle workers. Empty if the runner has no ticket."""
         self._asked_after = 0
+        self._seen_additions = 0
         slots.idle.append(self)
 
     @property
@@ -132,6 +153,7 @@ class Runner:
         """Take a slot to ask a queue. REQUIRES: the caller has the lock."""
         self.source = source
         self._asked_after = self._slots.ended_jobs
+        self._seen_additions = source.additions.count
         self._become(State.ASKING)
         self._wake()
 
@@ -195,12 +217,14 @@ class Runner:
         with self._slots.lock:
             self.source.streak = 0
             self.source.empty_after = self._asked_after
+            self.source.seen_additions = self._seen_additions
 
     def rest(self) -> None:
         """Make the runner idle, after its job has ended or its call has returned no job."""
         with self._slots.lock:
             if self.state in (State.HOLDING, State.RUNNING):
                 self._slots.ended_jobs += 1
+                self.source.empty_after = None  # the job may have returned to its queue
             if self in self._slots.alone:
                 self._slots.alone.remove(self)
             self.ticket = b""

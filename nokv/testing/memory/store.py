@@ -39,7 +39,7 @@ from nokv.proto.errors import (
     ProtocolMismatch,
     UnknownKind,
 )
-from nokv.proto.formats import NEWEST_FORMAT, SERVING_FORMAT, NodeFormats, RaiseFormatReply
+from nokv.proto.formats import NEWEST_FORMAT, NodeFormats, RaiseFormatReply
 from nokv.proto.frame import VERSION, Frame, Kind, encode, encode_body, split
 from nokv.proto.ids import TS_STEP, ClusterId, PeerId, RegionId, StoreId, Ts, physical_ms, ts_of
 from nokv.proto.notes import NoteRequest, NoteStore
@@ -275,7 +275,8 @@ class MemoryStore:
         if hello.cluster_id not in (0, CLUSTER):
             return ClusterMismatch(CLUSTER, hello.cluster_id)
         # The store has no coordinator, so it names a format at which clients drive their commits themselves.
-        return HelloReply(VERSION, CLUSTER, STORE, "memory", {"data_format": SERVING_FORMAT}, reads_passes=True)
+        limits = {"data_format": NEWEST_FORMAT, "lacks_coordinator": 1}
+        return HelloReply(VERSION, CLUSTER, STORE, "memory", limits, reads_passes=True)
 
     def _routes(self, request: RoutesRequest) -> RoutesReply:
         ordered = sorted((leader.region for leader in self._leaders.values()), key=lambda region: region.start)

@@ -56,6 +56,7 @@ from nokv.proto.kv import (
     SequenceRequest,
     WriteRequest,
 )
+from nokv.proto.lanes import rank_of
 from nokv.proto.region import KEY_BYTES_MAX, Region, RegionState
 from nokv.proto.replication.command import ADMIN, COMMANDS, ORIGIN_BYTES, EntryError, Origin, commands_of, decode_origin
 from nokv.proto.replication.region_changes import (
@@ -507,7 +508,7 @@ class RegionStateMachine:
     def with_free_items(self, request: SequenceRequest, ts: Ts, taken: dict[bytes, bytes]) -> SequenceRequest:
         """Return the claim with the names of the items that are free at `ts`.
 
-        `taken` maps each sequence to the last name that earlier claims of the same entry have taken. This method
+        `taken` maps each sequence to the last rank that earlier claims of the same entry have taken. This method
         updates it.
         """
         if self._claim_replies.has(request):  # a repeated claim takes nothing, so leave the items to later claims
@@ -518,7 +519,7 @@ class RegionStateMachine:
             self._findings.found(error)
             names = ()  # the next claim is refused (`try_out`), or gets the items before the damage
         if names:
-            taken[request.prefix] = names[-1]
+            taken[request.prefix] = max(map(rank_of, names))
         return msgspec.structs.replace(request, names=names)
 
     def _free_names(self, request: SequenceRequest, ts: Ts, after: bytes) -> tuple[bytes, ...]:
@@ -529,7 +530,7 @@ class RegionStateMachine:
         if self.decided:
             added = [key for one in self.decided.values() for key in one.keys if key.startswith(request.prefix)]
             if added:
-                after = max(after, min([*names, *(key[len(request.prefix) :] for key in added)])[:-1])
+                after = max(after, min(map(rank_of, [*names, *(key[len(request.prefix) :] for key in added)]))[:-1])
                 with self._after(self.decided.values()) as reader:
                     names = free_names(reader, request, after, ts, end, self._index) or names
         return names

@@ -49,8 +49,8 @@ PAGES: Final = {
         "Recipes",
         "queues of jobs, locks, elections, registries and local copies",
         "[Recipes](../../recipes.md)",
-        "Queue Job nokv.recipes._sync.job.Jobs DeadJob QueuedJob QueueStats Schedule work async_work QueueCollector "
-        "Lock Election Registration CachedSpace",
+        "Queue Job nokv.recipes._sync.job.Jobs DeadJob QueuedJob Attempt QueueStats Schedule work async_work "
+        "QueueCollector Lock Election Registration CachedSpace",
     ),
     "testing": Page(
         "Testing",
@@ -80,7 +80,7 @@ PAGES: Final = {
         CodecError LimitError AlreadyExistsError BoundsError TransientError ConflictError LockedError BusyError
         UnreachableError ConnectError AuthError UnavailableError TimeoutError CommitUnknownError SnapshotTooOldError
         NotATimestampError WatchCompactedError HistoryChangedError InvalidPositionError TableError IndexNotReadyError
-        UniqueError RecordError PageTokenError LeaseLostError PermissionDeniedError QuotaExceededError
+        UniqueError RecordError PageTokenError LeaseLostError JobNotFoundError PermissionDeniedError QuotaExceededError
         UpgradeRequiredError MembershipError StoreRefusedError ProtocolError ServerError""",
     ),
 }
@@ -107,7 +107,8 @@ OBTAINED: Final = {
 """Classes that programs do not construct -> how a program gets an object."""
 
 INTERNAL: Final = {
-    "Client": "lookup commit write_if settle enqueue claim await_turn needs_listing renewals open_blocks",
+    "Client": """lookup commit write_if settle enqueue claim await_turn needs_listing require_format renewals
+        open_blocks""",
     "Txn": """assumptions before_cleanup was_entered has_failed mutations writes reading_with expect
         may_assume confirm lookup refuse_lost_expiry""",
     "Snapshot": "lookup",

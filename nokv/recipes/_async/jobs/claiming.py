@@ -22,7 +22,6 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property, partial
 from itertools import takewhile
-from operator import attrgetter
 from random import SystemRandom
 from typing import Final
 
@@ -35,7 +34,9 @@ from nokv.client.errors import PermissionDeniedError
 from nokv.client.lookup import Query
 from nokv.client.results import Change
 from nokv.client.spaces.codecs import Codec
+from nokv.proto.formats import OUTCOMES_FORMAT
 from nokv.proto.kv import Line, SequenceReply
+from nokv.proto.lanes import USUAL, rank_of
 from nokv.recipes._async.jobs.histories import Histories
 from nokv.recipes._async.jobs.job_writes import (
     Stored,
@@ -49,12 +50,13 @@ from nokv.recipes._async.jobs.job_writes import (
 )
 from nokv.recipes._async.jobs.listing import Listing
 from nokv.recipes._async.jobs.schedules import continue_schedule
-from nokv.recipes._async.jobs.search import JobSearch
+from nokv.recipes._async.jobs.search import JobSearch, scan_due
 from nokv.recipes._async.jobs.sweeping import Sweeper
 from nokv.recipes._async.leases.lease import remove_lease
 from nokv.recipes._async.leases.line import TICKET_TTL_S
 from nokv.recipes._async.leases.turns import Turns
 from nokv.recipes._async.retries import add_to, transact
+from nokv.recipes.attempt_log import NO_RESULT, Attempt, worker_name
 from nokv.recipes.errors import call_program
 from nokv.recipes.jobs.claims import (
     Claimed,
@@ -64,27 +66,27 @@ from nokv.recipes.jobs.claims import (
     Taken,
     Undecodable,
     claim_request,
+    first_by_rank,
 )
 from nokv.recipes.leases.lease_terms import Predecessors, Terms, Written
 from nokv.recipes.leases.local_line import Blocked, Joined
 from nokv.recipes.queue_layout import (
     ATTEMPT,
     KEYED,
-    KIND,
-    MARK,
-    MOVED,
     SCHEDULED,
+    Outcome,
     QueueKeys,
     RetryPolicy,
-    job_id_at,
+    has_moved,
+    kind_of,
     new_suffix,
+    time_of,
 )
 
 CHOICE: Final = 32
 """After a conflict with another worker, a transaction picks at random among this many further jobs, so that the two
 workers are unlikely to choose the same job again.
 """
-NO_RESULT: Final = "the claim has expired: the worker has died, was cut off, or has dropped the job"
 
 
 @dataclass(eq=False)
@@ -143,6 +145,8 @@ class NextJobs[V]:
           has no unknown outcome, unlike a claim.
         """
         hints = self.hints
+        if self.histories.kept is not None:
+            await self.db.require_format(OUTCOMES_FORMAT)
         since = self.db.expiry_clock().now()
         if since >= self.sweeper.due_at:
             await self.sweeper.sweep_before_claim()
@@ -223,7 +227,9 @@ class NextJobs[V]:
     async def _claim_first(self, line: Line | None = None) -> SequenceReply | None:
         """Let the leader choose and claim the jobs. Returns None if the keys span regions or the data format is too
         old."""
-        taken = self.tried = Taken[V].new(self.keys, joins=b"" if line is None else line.joins)
+        taken = self.tried = Taken[V].new(
+            self.keys, joins=b"" if line is None else line.joins, is_signed=self.histories.kept is not None
+        )
         request = claim_request(self.keys, self._terms(taken, b""), self.limit, line=line)
         reply = await self.db.claim(self.keys.jobs, request, receipt=taken.receipt)
         if reply is None:
@@ -240,15 +246,20 @@ class NextJobs[V]:
             self.tried = None
             return None
         jobs = [Free(job_id, raw, int(attempt) - 1) for job_id, raw, (attempt,) in map(astuple, reply.claimed)]
+        if jobs[0].job_id < USUAL:  # the leader returns listed jobs in the order of their keys
+            jobs.sort(key=lambda job: rank_of(job.job_id))
         batch = self._batch_of(jobs)
         to_move = []
-        has_histories = False
+        has_histories = self.histories.kept is not None
         for job in batch:
+            kind = kind_of(job.job_id)
             with suppress(ValueError):
-                if not job.attempts and job.job_id[KIND] != SCHEDULED:
+                if not job.attempts and kind != SCHEDULED:
                     value = call_program(self.codec.decode, job.raw)
-                    taken.jobs.append(Claimed(job.job_id, value, 1, self._terms(taken, job.job_id)))
-                    has_histories |= job.job_id[KIND] == KEYED or job.job_id[MARK] == MOVED
+                    taken.jobs.append(
+                        Claimed(job.job_id, value, 1, self._terms(taken, job.job_id), job.raw, reply.commit_ts)
+                    )
+                    has_histories |= kind == KEYED or has_moved(job.job_id)
                     continue
             to_move.append(job)
         if has_histories:
@@ -257,7 +268,7 @@ class NextJobs[V]:
         if to_move or len(batch) < len(jobs):
             move = partial(self._move, taken=taken, jobs=to_move, surplus=jobs[len(batch) :])
             taken.jobs.extend(await self.histories.transact(move))
-            taken.jobs.sort(key=attrgetter("job_id"))
+            taken.jobs.sort(key=lambda job: rank_of(job.job_id))
             written = Written(since, math.inf)
         return (taken, written) if taken.jobs else None
 
@@ -275,7 +286,7 @@ class NextJobs[V]:
 
     async def _described_by(self, job_id: bytes) -> tuple[bytes, ...]:
         """The keys of a job's label and history, as far as its ID shows that it may have them."""
-        label = (self.keys.label(job_id),) if job_id[KIND] in (KEYED, SCHEDULED) else ()
+        label = (self.keys.label(job_id),) if kind_of(job_id) in (KEYED, SCHEDULED) else ()
         return label + await self.histories.keys_of(job_id)
 
     async def _claim_listed(self) -> SequenceReply | None:
@@ -284,7 +295,7 @@ class NextJobs[V]:
         return await Listing(self.db, self.keys, self.hints, self.limit).claim(self._claim_among)
 
     async def _claim_among(self, ids: list[bytes], listed_ts: int) -> SequenceReply | None:
-        taken = self.tried = Taken[V].new(self.keys, ids[0])
+        taken = self.tried = Taken[V].new(self.keys, ids[0], is_signed=self.histories.kept is not None)
         request = claim_request(self.keys, self._terms(taken, b""), self.limit, listed_ts)
         reply = await self.db.claim(self.keys.jobs, request, receipt=taken.receipt, names=ids)
         if reply is None or reply.claimed == ():
@@ -298,8 +309,8 @@ class NextJobs[V]:
         if not free:
             self.was_empty = True
             return blocked._replace(retry_s=min(blocked.retry_s, self.sweeper.pause_s_max))
-        taken = Taken[V].new(self.keys)
-        for job in self._batch_of(sorted(SystemRandom().sample(free, min(len(free), self.limit)))):
+        taken = Taken[V].new(self.keys, is_signed=self.histories.kept is not None)
+        for job in self._batch_of(first_by_rank(free, self.limit, SystemRandom())):
             self.has_moved_job |= job.attempts > 0
             taken.jobs.extend(await self._claim(tx, taken, job))
         await tx.lock(taken.receipt)
@@ -312,8 +323,12 @@ class NextJobs[V]:
         if tried.joins:
             tickets = [key async for key, _ in tx.scan(prefix=keys.tickets, keys_only=True)]
             await tx.delete_many([key for key in tickets if key.endswith(tried.joins)])
-        claims = tx.scan(keys.claims, keys.claims + job_id_at(tx.start_ts, b"~"))
-        pairs = [pair async for pair in claims if pair.value == tried.token and not pair.key.endswith(ATTEMPT)]
+        await tx.start()
+        pairs = [
+            pair
+            for pair in await scan_due(tx, keys.claims)
+            if pair.value == tried.token and not pair.key.endswith(ATTEMPT)
+        ]
         for job_id in (pair.key.removeprefix(keys.claims) for pair in pairs):
             attempt = int(await tx.get(keys.attempts(job_id), b"1"))
             await give_back_job(tx, keys, job_id, self._terms(tried, job_id), attempt)
@@ -349,7 +364,7 @@ class NextJobs[V]:
         """Claim a free job. The result is empty if the job has had all its attempts."""
         keys = self.keys
         job_id, raw, attempts = job
-        if job_id[KIND] == SCHEDULED and (schedule := await read_label(tx, keys, job_id)) is not None:
+        if kind_of(job_id) == SCHEDULED and (schedule := await read_label(tx, keys, job_id)) is not None:
             await continue_schedule(tx, keys, schedule, now_ms(tx))
         history = await read_history(tx, self.histories, job_id, attempts)
         stored = Stored(job_id, raw, attempts, history)
@@ -370,16 +385,21 @@ class NextJobs[V]:
                 history = replace(history.after_failure(NO_RESULT), has_expired=True)
             await tx.delete(keys.claims + job_id)
             job_id = await move_job(tx, self.histories, stored._replace(history=history))
+        elif history.kept is not None and kind_of(job_id) == SCHEDULED:  # its label has moved on
+            await self.histories.write_outcome(tx, Outcome(job_id), b"")
         claim = self._terms(taken, job_id)
         await add_to(tx, claim.puts())
         await tx.put(keys.attempts(job_id), b"%d" % (attempts + 1))
-        return [Claimed(job_id, value, attempts + 1, claim, history)]
+        return [Claimed(job_id, value, attempts + 1, claim, raw, tx.start_ts, history)]
 
     async def _set_aside(self, tx: AsyncTxn, job: Stored, error: ValueError) -> Undecodable:
         """Fail a job that the codec cannot decode."""
         reason = f"cannot be decoded: {error}"
         # Retry the job, because a worker of a newer release may be able to decode it.
-        await fail_job(tx, self.histories, self.policy, job._replace(attempts=job.attempts + 1), reason)
+        now = time_of(now_ms(tx))
+        history = job.history.after_attempt(Attempt(job.attempts + 1, worker_name(), now, now).failed(reason, error))
+        failed = job._replace(attempts=job.attempts + 1, history=history)
+        await fail_job(tx, self.histories, self.policy, failed, reason)
         return Undecodable(job.job_id, error, self.policy.is_exhausted(job.attempts + 1))
 
     async def _make_dead(self, tx: AsyncTxn, job: Stored, error: str) -> None:

@@ -15,16 +15,17 @@ from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client.key_range import KeyRange, prefix_end
 from nokv.client.lookup import Query
 from nokv.recipes._async.jobs.histories import Histories
-from nokv.recipes._async.jobs.job_writes import add_job, remove_job
+from nokv.recipes._async.jobs.job_writes import add_job, cancel_job, remove_job
 from nokv.recipes.queue_layout import (
     DELAYED,
-    TS_DIGITS,
     Due,
     Label,
     QueueKeys,
     decode_label,
     key_prefix,
     new_keyed_suffix,
+    suffix_of,
+    without_lane,
 )
 
 LABELS_PER_PAGE: Final = 256
@@ -35,28 +36,30 @@ class Waiting(NamedTuple):
 
     job_id: bytes
     was_taken: bool
+    is_kept: bool
 
 
-async def put_keyed(tx: AsyncTxn, keys: QueueKeys, key: str, value: bytes, due: Due, *, replaces: bool) -> bytes:
+async def put_keyed(tx: AsyncTxn, histories: Histories, key: str, value: bytes, due: Due, *, replaces: bool) -> bytes:
     """Add a job with a key, and return the ID suffix of the job that then waits.
 
     If the key already has a job that was never taken, that job stays and no job is added. With `replaces`, the new job
     replaces that job.
     """
+    keys = histories.keys
     labels = [label for label in await _find_labels(tx, keys, key) if not label.was_taken]
-    untaken = [job.job_id for job in await _waiting_jobs(tx, keys, labels) if not job.was_taken]
+    untaken = [job for job in await _waiting_jobs(tx, keys, labels) if not job.was_taken]
     if untaken and not replaces:
-        kept = max(untaken)
+        kept = max((job.job_id for job in untaken), key=without_lane)
         # Check these keys instead of locking them, so that transactions that keep the same job do not conflict.
         await tx.expect_unchanged((keys.attempts(kept), keys.label(kept)))
         # Lock an unused key, because a transaction without writes sends no commit and would skip the check.
         await tx.lock(keys.new_receipt())
-        return kept[TS_DIGITS:]
+        return suffix_of(kept)
     suffix = new_keyed_suffix(key)
-    await add_job(tx, keys, suffix, value, due, Label(key))
+    await add_job(tx, keys, suffix, value, due, Label(key, kept=histories.kept))
     await _lock_key(tx, keys, key)
-    for job_id in untaken:
-        await remove_job(tx, keys, job_id)
+    for job in untaken:
+        await _remove(tx, histories, job)
     return suffix
 
 
@@ -66,9 +69,16 @@ async def cancel_keyed(tx: AsyncTxn, histories: Histories, key: str) -> bool:
     jobs = await _waiting_jobs(tx, keys, await _find_labels(tx, keys, key))
     await _lock_key(tx, keys, key)
     for job in jobs:
-        await remove_job(tx, keys, job.job_id)
-        await tx.delete_many(await histories.keys_to_delete(job.job_id))
+        await _remove(tx, histories, job)
     return bool(jobs)
+
+
+async def _remove(tx: AsyncTxn, histories: Histories, job: Waiting) -> None:
+    if job.is_kept or histories.kept is not None:
+        await cancel_job(tx, histories, job.job_id)
+    else:  # needs no further read
+        await remove_job(tx, histories.keys, job.job_id)
+        await tx.delete_many(await histories.keys_to_delete(job.job_id))
 
 
 async def _waiting_jobs(tx: AsyncTxn, keys: QueueKeys, labels: list[Label]) -> list[Waiting]:
@@ -85,7 +95,7 @@ async def _waiting_jobs(tx: AsyncTxn, keys: QueueKeys, labels: list[Label]) -> l
         if keys.jobs + job_id not in found:
             await tx.delete_many(keys.of_label(job_id))
         elif found.get(keys.claims + job_id, DELAYED) == DELAYED:
-            waiting.append(Waiting(job_id, label.was_taken or keys.attempts(job_id) in found))
+            waiting.append(Waiting(job_id, label.was_taken or keys.attempts(job_id) in found, label.kept is not None))
     return waiting
 
 

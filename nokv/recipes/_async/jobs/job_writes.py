@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.proto.ids import Ts, physical_ms, ts_of
+from nokv.proto.lanes import lane_for, lane_of, priority_of
 from nokv.recipes._async.jobs.histories import Histories
 from nokv.recipes._async.leases.lease import remove_lease
 from nokv.recipes.arguments import checked_delay
@@ -14,13 +15,12 @@ from nokv.recipes.leases.lease_terms import Terms, seconds_until
 from nokv.recipes.queue_layout import (
     DELAYED,
     KEYED,
-    KIND,
     NOW,
     SCHEDULED,
-    TS_DIGITS,
     Due,
     History,
     Label,
+    Outcome,
     QueueKeys,
     RetryPolicy,
     decode_history,
@@ -28,8 +28,12 @@ from nokv.recipes.queue_layout import (
     encode_label,
     encode_reason,
     job_id_at,
+    kind_of,
     label_of,
     marked_as_moved,
+    suffix_of,
+    time_of,
+    without_lane,
 )
 
 MOVED_BYTES_MAX: Final = 256 << 10
@@ -58,7 +62,7 @@ async def add_job(
     due: Due = NOW,
     label: Label | None = None,
     *,
-    has_moved: bool = False,
+    is_moved: bool = False,
 ) -> bytes:
     """Add a job, and return its ID."""
     await tx.start()
@@ -68,13 +72,15 @@ async def add_job(
         job_id = job_id_at(ts_of(due.at_ms), suffix)
     else:
         job_id = job_id_at(tx.start_ts, suffix, due.delay_s)
-    if has_moved:
-        job_id = marked_as_moved(job_id)
+    job_id = due.lane + (marked_as_moved(job_id) if is_moved else job_id)
+
     if label is None:
         await tx.put(keys.jobs + job_id, value)
     else:
-        encoded = encode_label(replace(label, job_id=job_id))
-        await tx.write_many({keys.jobs + job_id: value, keys.label(job_id): encoded, keys.label_times + job_id: b""})
+        if label.kept is not None and not is_moved:
+            label = replace(label, kept=replace(label.kept, put_at=time_of(now_ms(tx))))
+        pairs = {keys.jobs + job_id: value, keys.label(job_id): encode_label(replace(label, job_id=job_id))}
+        await tx.write_many(pairs if due.lane else pairs | {keys.label_times + job_id: b""})
     if has_time:
         await tx.put_until(keys.claims + job_id, DELAYED, due.at_ms)
     elif due.delay_s:
@@ -89,7 +95,7 @@ async def read_label(tx: AsyncTxn, keys: QueueKeys, job_id: bytes) -> Label | No
 
 async def read_history(tx: AsyncTxn, histories: Histories, job_id: bytes, attempts: int) -> History:
     """The history of a job that waits or runs, and has used `attempts`."""
-    label = await read_label(tx, histories.keys, job_id) if job_id[KIND] == KEYED else None
+    label = await read_label(tx, histories.keys, job_id) if kind_of(job_id) == KEYED else None
     return await histories.read(tx, job_id, attempts, label)
 
 
@@ -98,15 +104,32 @@ async def remove_job(tx: AsyncTxn, keys: QueueKeys, job_id: bytes) -> None:
     await tx.delete_many((*keys.of_job(job_id), keys.claims + job_id))
 
 
-async def move_job(tx: AsyncTxn, histories: Histories, job: Stored, due: Due = NOW) -> bytes:
-    """Move a job that was taken to the end of the queue, and return its new ID. The caller removes the old claim."""
+async def cancel_job(tx: AsyncTxn, histories: Histories, job_id: bytes) -> None:
+    """Remove a job that waits, and store that as its outcome if the outcome is kept."""
     keys = histories.keys
-    label = await read_label(tx, keys, job.job_id) if job.job_id[KIND] == KEYED else None
+    stored = await tx.get_many((keys.jobs + job_id, keys.attempts(job_id)), isolation="snapshot")
+    attempts = int(stored.get(keys.attempts(job_id), b"0"))
+    history = await read_history(tx, histories, job_id, attempts)
+    await remove_job(tx, keys, job_id)
+    await tx.delete_many(await histories.keys_to_delete(job_id))
+    if history.kept is not None:
+        await tx.start()
+        outcome = Outcome(job_id, "cancelled", time_of(now_ms(tx)), attempts, history)
+        await histories.write_outcome(tx, outcome, stored[keys.jobs + job_id])
+
+
+async def move_job(tx: AsyncTxn, histories: Histories, job: Stored, due: Due = NOW) -> bytes:
+    """Move a job that was taken to the end of its lane, and return its new ID. The caller removes the old claim."""
+    keys = histories.keys
+    label = await read_label(tx, keys, job.job_id) if kind_of(job.job_id) == KEYED else None
     await tx.delete_many((*keys.of_job(job.job_id), *await histories.keys_to_delete(job.job_id)))
     if label is not None:
         await tx.delete_many(keys.of_label(label.job_id))
         label = replace(label, was_taken=True)
-    job_id = await add_job(tx, keys, job.job_id[TS_DIGITS:], job.value, due, label, has_moved=True)
+    due = due._replace(lane=lane_of(job.job_id))
+    job_id = await add_job(tx, keys, suffix_of(job.job_id), job.value, due, label, is_moved=True)
+    if label is None and job.history.kept is not None:
+        await histories.write_outcome(tx, Outcome(job_id), b"")
     if job.attempts:
         await tx.put(keys.attempts(job_id), b"%d" % job.attempts)
     await histories.write(tx, keys.histories + job_id, replace(job.history, attempts=job.attempts))
@@ -117,11 +140,16 @@ async def make_dead(tx: AsyncTxn, histories: Histories, job: Stored, error: str)
     """Move a job to the dead jobs. The caller removes the claim."""
     keys = histories.keys
     await tx.delete_many((*keys.of_job(job.job_id), *await histories.keys_to_delete(job.job_id)))
-    await tx.put(keys.dead_jobs + job.job_id, job.value)
-    await tx.put(keys.dead_reasons + job.job_id, encode_reason(job.attempts, error))
-    history = job.history.without_failure()
-    if history != keys.implied_history(job.job_id, job.attempts):
-        await histories.write(tx, keys.dead_histories + job.job_id, history)
+    dead_id = without_lane(job.job_id)
+    await tx.put(keys.dead_jobs + dead_id, job.value)
+    await tx.put(keys.dead_reasons + dead_id, encode_reason(job.attempts, error))
+    history = replace(job.history.without_failure(), priority=priority_of(job.job_id))
+    if history != keys.implied_history(dead_id, job.attempts):
+        await histories.write(tx, keys.dead_histories + dead_id, history)
+    if history.kept is not None:
+        await tx.start()
+        outcome = Outcome(job.job_id, "dead", time_of(now_ms(tx)), job.attempts, history.after_failure(error))
+        await histories.write_outcome(tx, outcome, job.value)
 
 
 async def fail_job(tx: AsyncTxn, histories: Histories, policy: RetryPolicy, job: Stored, error: str) -> None:
@@ -153,7 +181,7 @@ async def make_due(tx: AsyncTxn, histories: Histories, job_ids: Sequence[bytes])
         if value is not None:
             attempts = int(found[keys.attempts(job_id)])
             history = await read_history(tx, histories, job_id, attempts)
-            if keys.histories + job_id not in found and job_id[KIND] != SCHEDULED:
+            if keys.histories + job_id not in found and kind_of(job_id) != SCHEDULED:
                 history = replace(history, due_ms=None)  # the ID has the time of the retry
             await tx.delete(keys.claims + job_id)
             await move_job(tx, histories, Stored(job_id, value, attempts, history))
@@ -176,8 +204,13 @@ async def remove_dead(tx: AsyncTxn, histories: Histories, job_id: bytes, value: 
 
 async def revive_job(tx: AsyncTxn, histories: Histories, job: Stored) -> None:
     """Add a job from `remove_dead` at the end of the queue."""
-    job_id = await add_job(tx, histories.keys, job.job_id[TS_DIGITS:], job.value, has_moved=True)
-    await histories.write(tx, histories.keys.histories + job_id, replace(job.history, attempts=0))
+    history = histories.completed(job.history)
+    due = Due(lane=lane_for(history.priority))
+    job_id = await add_job(tx, histories.keys, suffix_of(job.job_id), job.value, due, is_moved=True)
+    kept = None if history.kept is None else replace(history.kept, log=())
+    await histories.write(tx, histories.keys.histories + job_id, replace(history, attempts=0, kept=kept, priority=0))
+    if kept is not None:
+        await histories.write_outcome(tx, Outcome(job_id), b"")
 
 
 async def give_back_job(tx: AsyncTxn, keys: QueueKeys, job_id: bytes, claim: Terms, attempt: int) -> None:

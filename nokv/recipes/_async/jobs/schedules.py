@@ -24,7 +24,6 @@ from nokv.recipes._async.jobs.job_writes import add_job, now_ms, remove_job
 from nokv.recipes._async.retries import log
 from nokv.recipes.jobs.cron import next_time_ms
 from nokv.recipes.queue_layout import (
-    KIND,
     SCHEDULED,
     Due,
     Label,
@@ -34,6 +33,7 @@ from nokv.recipes.queue_layout import (
     due_ms,
     encode_label,
     job_id_at,
+    kind_of,
     time_of,
 )
 
@@ -146,7 +146,7 @@ async def count_future_jobs(snapshot: AsyncSnapshot, keys: QueueKeys) -> int:
     start = prefix + job_id_at(snapshot.ts, b"~")
     count = 0
     async for key, _ in snapshot.scan(start, prefix=prefix, keys_only=True):
-        if key.removeprefix(prefix)[KIND] == SCHEDULED:
+        if kind_of(key.removeprefix(prefix)) == SCHEDULED:
             count += 1
     return count
 

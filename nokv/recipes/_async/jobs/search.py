@@ -1,7 +1,7 @@
 """Finds the first free jobs in a transaction. This works with all data formats, and with any region boundaries.
 
-The search reads only up to the first job that is not due yet, and the store skips the keys of finished jobs. So its
-time does not grow with the number of jobs.
+The search reads each lane only up to its first job that is not due yet, and the store skips the keys of finished
+jobs. So its time does not grow with the number of jobs.
 """
 
 from dataclasses import dataclass
@@ -9,6 +9,8 @@ from dataclasses import dataclass
 from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client.key_range import KeyRange, prefix_end
 from nokv.client.lookup import Query
+from nokv.client.results import KV
+from nokv.proto.lanes import HIGH, LAST, LOW, USUAL, lane_end
 from nokv.recipes._async.jobs.sweeping import Sweeper
 from nokv.recipes.jobs.claims import (
     PAGE,
@@ -21,7 +23,30 @@ from nokv.recipes.leases.lease_terms import Predecessors
 from nokv.recipes.leases.local_line import Blocked
 from nokv.recipes.queue_layout import (
     QueueKeys,
+    job_id_at,
+    without_lane,
 )
+
+
+async def scan_due(
+    tx: AsyncTxn, prefix: bytes, start: bytes = b"", limit: int | None = None, *, keys_only: bool = False
+) -> list[KV]:
+    """The first pairs of a list of IDs, such as the claims, whose jobs are due. They are in the order of their keys."""
+    due = list[KV]()
+    end = prefix + job_id_at(tx.start_ts, LAST)
+    while limit is None or len(due) < limit:
+        size = PAGE if limit is None or start else limit
+        page = [pair async for pair in tx.scan(prefix + start, end, limit=size, keys_only=keys_only, page=size)]
+        for pair in page:
+            name = pair.key.removeprefix(prefix)
+            if prefix + without_lane(name) < end:
+                due.append(pair)
+                start = name + b"\0"
+            else:
+                start = lane_end(name)
+        if len(page) < size:
+            break
+    return due[:limit]
 
 
 @dataclass(eq=False)
@@ -34,9 +59,17 @@ class JobSearch:
     predecessors: Predecessors
 
     async def find(self, tx: AsyncTxn, wanted: int) -> tuple[list[Free], Blocked]:
-        """The first free jobs, and how long to wait if there is none."""
+        """The first free jobs in the order of the queue, and how long to wait if there is none."""
+        free, blocked = await self._find_from(tx, HIGH, wanted)
+        if any(job.job_id.startswith(LOW) for job in free):  # their keys come before those of priority 0
+            usual, _ = await self._find_from(tx, USUAL, wanted)
+            if usual:
+                return [*(job for job in free if job.job_id.startswith(HIGH)), *usual][:wanted], blocked
+        return free, blocked
+
+    async def _find_from(self, tx: AsyncTxn, start: bytes, wanted: int) -> tuple[list[Free], Blocked]:
+        """The first free jobs in the order of their keys."""
         keys = self.keys
-        start = b"0"  # IDs are hex digits
         claims = await self._read_claims(tx, start)
         free = list[Free]()
         blocked = Blocked(tx.start_ts)
@@ -54,9 +87,9 @@ class JobSearch:
                 free.append(Free(job_id, raw, claims.attempts.get(job_id, 0)))
                 if len(free) == wanted:
                     break
-            if free or claims.end is None or claims.is_last:
+            if free or claims.resume is None:
                 return free, blocked
-            claims = await self._read_claims(tx, start := claims.end)
+            claims = await self._read_claims(tx, start := claims.resume)
 
     async def wait_s(self, tx: AsyncTxn, job_id: bytes) -> float:
         """How long the last worker of a job may still consider its expired claim valid."""

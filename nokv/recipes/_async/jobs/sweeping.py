@@ -6,7 +6,8 @@ label of the first waiting job. A sweep therefore ends at that job. The periods 
 No job is lost or repeated if a sweep comes late.
 
 Older workers also leave histories behind, which are listed in the same order. Their keys lie just before the list of
-the labels, so one read shows that all three lists are empty.
+the labels, so one read shows that all three lists are empty. Sweeps leave out the jobs in lanes: these have no
+schedules, and workers that know lanes leave nothing behind.
 """
 
 import math
@@ -19,10 +20,11 @@ from nokv.client.errors import PermissionDeniedError
 from nokv.client.key_range import KeyRange, prefix_end
 from nokv.client.lookup import Query
 from nokv.proto.ids import Ts, physical_ms
+from nokv.proto.lanes import USUAL
 from nokv.recipes._async.jobs.job_writes import now_ms, read_label
 from nokv.recipes._async.jobs.schedules import add_missing_jobs, continue_schedule, following_ms
 from nokv.recipes._async.retries import transact
-from nokv.recipes.queue_layout import KIND, SCHEDULED, Label, QueueKeys, due_ms
+from nokv.recipes.queue_layout import SCHEDULED, Label, QueueKeys, due_ms, kind_of
 
 PERIOD_S: Final = 3.0
 """The time between the sweeps of busy workers."""
@@ -60,7 +62,7 @@ class Sweeper:
         """When a busy worker calls `sweep_before_claim` next, by the client's expiry clock."""
         self._may_have_labels = True
         self._denied_until: float | None = None
-        self._first = keys.histories
+        self._first = keys.histories + USUAL
         """The start of the lists that the user may sweep."""
         self._start = self._first
         self._check_at: float | None = None
@@ -109,7 +111,7 @@ class Sweeper:
             if self._first != self._keys.label_times:  # the user may still have the permission for the labels
                 self._first = self._start = self._keys.label_times
                 return await self.sweep()
-            self._first = self._start = self._keys.histories
+            self._first = self._start = self._keys.histories + USUAL
             self.due_at = self._denied_until = now + DENIED_PERIOD_S
             return None
         if swept.resume is not None:
@@ -208,7 +210,7 @@ class Sweeper:
         # No label names this job, which can happen after a restore that has kept newer keys.
         if label is None or label.job_id != job_id:
             await tx.delete(keys.label_times + job_id)
-        elif job_id[KIND] == SCHEDULED:
+        elif kind_of(job_id) == SCHEDULED:
             taken_ms = await self._overdue_claim_ms(tx, label) if is_claimed else due_ms(job_id)
             return taken_ms is not None and await continue_schedule(tx, keys, label, taken_ms)
         elif not is_claimed:

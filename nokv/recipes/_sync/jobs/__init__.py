@@ -14,4 +14,6 @@ search       finds free jobs in a transaction
 listing      offers the jobs of another region to the leader
 claiming     chooses among these ways, and claims the jobs
 inspection   counts and lists the jobs
+outcomes     finds a job by its id, and waits for its end
+deaths       brings the dead jobs to the program's hook
 """

@@ -13,13 +13,26 @@ import math
 from collections.abc import Awaitable, Callable
 from typing import Final
 
+from msgspec.structs import replace
+
 from nokv.client._sync.client import Client
 from nokv.client._sync.transactions.txn import Txn
 from nokv.client.compound import inner_write
 from nokv.client.errors import LimitError, NokvError, PermissionDeniedError, QuotaExceededError
 from nokv.proto.region import printable
-from nokv.recipes._sync.retries import log, transact
-from nokv.recipes.queue_layout import MARK, MOVED, History, Label, QueueKeys, decode_history, encode_history
+from nokv.recipes._sync.retries import add_to, log, transact
+from nokv.recipes.attempt_log import Kept
+from nokv.recipes.queue_layout import (
+    History,
+    Label,
+    Outcome,
+    QueueKeys,
+    decode_history,
+    encode_history,
+    encode_outcome,
+    has_moved,
+    suffix_of,
+)
 
 PAUSE_S: Final = 60.0
 """How long a queue object does without histories after a refusal."""
@@ -30,10 +43,12 @@ REFUSALS: Final = (PermissionDeniedError, QuotaExceededError, LimitError)
 class Histories:
     """The histories of one queue object. Threads may share it: a race costs only a further test."""
 
-    def __init__(self, db: Client, keys: QueueKeys) -> None:
+    def __init__(self, db: Client, keys: QueueKeys, kept: Kept | None = None) -> None:
+        """`kept` applies to the jobs that do not say themselves for how long their outcome is kept."""
         # Constant
         self._db = db
         self.keys = keys
+        self.kept = kept
 
         # Volatile
         self._is_permitted = False
@@ -91,24 +106,40 @@ class Histories:
 
     def keys_of(self, job_id: bytes) -> tuple[bytes, ...]:
         """The key of a waiting or running job's history, if it may have one and the user may use it."""
-        return (self.keys.histories + job_id,) if job_id[MARK] == MOVED and self.are_permitted() else ()
+        return (self.keys.histories + job_id,) if has_moved(job_id) and self.are_permitted() else ()
 
     def keys_to_delete(self, job_id: bytes) -> tuple[bytes, ...]:
         """Like `keys_of`, but empty after a refusal."""
-        return () if job_id[MARK] != MOVED or self.is_paused else self.keys_of(job_id)
+        return () if not has_moved(job_id) or self.is_paused else self.keys_of(job_id)
 
     def read(self, tx: Txn, job_id: bytes, attempts: int, label: Label | None) -> History:
         """The history of a job that waits or runs, and has used `attempts`."""
         for key in self.keys_of(job_id):
             stored = tx.get(key, isolation="snapshot")
             if stored is not None:
-                return decode_history(stored)
-        return self.keys.implied_history(job_id, attempts, label)
+                return self.completed(decode_history(stored))
+        return self.completed(self.keys.implied_history(job_id, attempts, label))
+
+    def completed(self, history: History) -> History:
+        """The history of a job in this queue object, which may keep outcomes."""
+        return history if self.kept is None or history.kept is not None else replace(history, kept=self.kept)
 
     def write(self, tx: Txn, key: bytes, history: History) -> None:
         """Store a history, unless there is no permission or space for it."""
         if self.is_paused or not self.are_permitted():
             return
         encoded = encode_history(history)
+        if len(encoded) > self._db.limits.value_bytes_max:
+            encoded = encode_history(history.without_tracebacks())
         if len(encoded) <= self._db.limits.value_bytes_max:
             tx.put(key, encoded)
+
+    def write_outcome(self, tx: Txn, outcome: Outcome, value: bytes) -> None:
+        """Store the outcome of a job that is dead or cancelled, or the ID of one that has moved, unless there is no
+        permission or space for it."""
+        if self.is_paused:
+            return
+        if outcome.state is None:
+            tx.put(self.keys.outcomes + suffix_of(outcome.job_id), encode_outcome(outcome), ttl=None)
+        else:
+            add_to(tx, self.keys.outcome_puts(outcome, value, None, self._db.limits.value_bytes_max))

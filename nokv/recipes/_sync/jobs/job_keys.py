@@ -18,16 +18,17 @@ from nokv.client._sync.transactions.txn import Txn
 from nokv.client.key_range import KeyRange, prefix_end
 from nokv.client.lookup import Query
 from nokv.recipes._sync.jobs.histories import Histories
-from nokv.recipes._sync.jobs.job_writes import add_job, remove_job
+from nokv.recipes._sync.jobs.job_writes import add_job, cancel_job, remove_job
 from nokv.recipes.queue_layout import (
     DELAYED,
-    TS_DIGITS,
     Due,
     Label,
     QueueKeys,
     decode_label,
     key_prefix,
     new_keyed_suffix,
+    suffix_of,
+    without_lane,
 )
 
 LABELS_PER_PAGE: Final = 256
@@ -38,28 +39,30 @@ class Waiting(NamedTuple):
 
     job_id: bytes
     was_taken: bool
+    is_kept: bool
 
 
-def put_keyed(tx: Txn, keys: QueueKeys, key: str, value: bytes, due: Due, *, replaces: bool) -> bytes:
+def put_keyed(tx: Txn, histories: Histories, key: str, value: bytes, due: Due, *, replaces: bool) -> bytes:
     """Add a job with a key, and return the ID suffix of the job that then waits.
 
     If the key already has a job that was never taken, that job stays and no job is added. With `replaces`, the new job
     replaces that job.
     """
+    keys = histories.keys
     labels = [label for label in _find_labels(tx, keys, key) if not label.was_taken]
-    untaken = [job.job_id for job in _waiting_jobs(tx, keys, labels) if not job.was_taken]
+    untaken = [job for job in _waiting_jobs(tx, keys, labels) if not job.was_taken]
     if untaken and not replaces:
-        kept = max(untaken)
+        kept = max((job.job_id for job in untaken), key=without_lane)
         # Check these keys instead of locking them, so that transactions that keep the same job do not conflict.
         tx.expect_unchanged((keys.attempts(kept), keys.label(kept)))
         # Lock an unused key, because a transaction without writes sends no commit and would skip the check.
         tx.lock(keys.new_receipt())
-        return kept[TS_DIGITS:]
+        return suffix_of(kept)
     suffix = new_keyed_suffix(key)
-    add_job(tx, keys, suffix, value, due, Label(key))
+    add_job(tx, keys, suffix, value, due, Label(key, kept=histories.kept))
     _lock_key(tx, keys, key)
-    for job_id in untaken:
-        remove_job(tx, keys, job_id)
+    for job in untaken:
+        _remove(tx, histories, job)
     return suffix
 
 
@@ -69,9 +72,16 @@ def cancel_keyed(tx: Txn, histories: Histories, key: str) -> bool:
     jobs = _waiting_jobs(tx, keys, _find_labels(tx, keys, key))
     _lock_key(tx, keys, key)
     for job in jobs:
-        remove_job(tx, keys, job.job_id)
-        tx.delete_many(histories.keys_to_delete(job.job_id))
+        _remove(tx, histories, job)
     return bool(jobs)
+
+
+def _remove(tx: Txn, histories: Histories, job: Waiting) -> None:
+    if job.is_kept or histories.kept is not None:
+        cancel_job(tx, histories, job.job_id)
+    else:  # needs no further read
+        remove_job(tx, histories.keys, job.job_id)
+        tx.delete_many(histories.keys_to_delete(job.job_id))
 
 
 def _waiting_jobs(tx: Txn, keys: QueueKeys, labels: list[Label]) -> list[Waiting]:
@@ -88,7 +98,7 @@ def _waiting_jobs(tx: Txn, keys: QueueKeys, labels: list[Label]) -> list[Waiting
         if keys.jobs + job_id not in found:
             tx.delete_many(keys.of_label(job_id))
         elif found.get(keys.claims + job_id, DELAYED) == DELAYED:
-            waiting.append(Waiting(job_id, label.was_taken or keys.attempts(job_id) in found))
+            waiting.append(Waiting(job_id, label.was_taken or keys.attempts(job_id) in found, label.kept is not None))
     return waiting
 
 

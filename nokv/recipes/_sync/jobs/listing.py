@@ -17,6 +17,8 @@ from nokv.client._sync.transactions.txn import Txn
 from nokv.client.key_range import KeyRange, prefix_end
 from nokv.client.lookup import Query
 from nokv.proto.kv import LISTED_ITEMS_MAX, ClaimedItem, SequenceReply
+from nokv.proto.lanes import HIGH, LOW, USUAL, rank_of
+from nokv.recipes._sync.jobs.search import scan_due
 from nokv.recipes._sync.retries import transact
 from nokv.recipes.jobs.claims import (
     Hints,
@@ -60,13 +62,13 @@ class Listing:
             ids = list(jobs)
             if not ids:
                 break
-            reply = offer(ids, ts)
+            reply = offer(sorted(ids), ts)
             if reply is None or reply.claimed is None:
                 return reply
             if reply.claimed:
                 claimed = self._with_values(reply.claimed, jobs)
-                first = reply.claimed[0].name
-                is_cut = self.db.needs_listing(keys.claims, keys.jobs + first)
+                first = min((item.name for item in reply.claimed), key=rank_of)
+                is_cut = self.db.needs_listing(keys.claims, keys.jobs + rank_of(first))
                 hints.listed = max(ids.index(first) + SPARE_IDS, spare * 7 // 8) if is_cut else 0
                 return replace(reply, claimed=claimed)
             if len(ids) < self.limit + spare:
@@ -88,8 +90,8 @@ class Listing:
         return tuple(found)
 
     def _list(self, tx: Txn, size: int) -> tuple[int, dict[bytes, bytes | None]]:
-        """Return the snapshot's timestamp, and a dict from ID to value for the first due jobs. The values are None
-        unless they are expected to be short."""
+        """Return the snapshot's timestamp, and a dict from ID to value for the first due jobs, in the order of the
+        queue. The values are None unless they are expected to be short."""
         prefix = self.keys.jobs
         pairs = list[tuple[bytes, bytes | None]]()
         if 0 < size * self.hints.job_bytes <= LISTED_BYTES_MAX:
@@ -97,5 +99,14 @@ class Listing:
             pairs += [(pair.key, pair.value) for pair in found.pairs]
         else:
             pairs += [(key, None) for key, _ in tx.scan(prefix=prefix, limit=size, keys_only=True)]
+        if pairs and pairs[0][0] < prefix + USUAL:
+            return tx.start_ts, dict.fromkeys(self._list_by_priority(tx, size))
         due = prefix + job_id_at(tx.start_ts, b"~")
         return tx.start_ts, {key.removeprefix(prefix): raw for key, raw in pairs if key < due}
+
+    def _list_by_priority(self, tx: Txn, size: int) -> list[bytes]:
+        prefix = self.keys.jobs
+        pairs = scan_due(tx, prefix, HIGH, size, keys_only=True)
+        if any(pair.key.startswith(prefix + LOW) for pair in pairs):  # their keys come before those of priority 0
+            pairs += scan_due(tx, prefix, USUAL, size, keys_only=True)
+        return sorted({pair.key.removeprefix(prefix) for pair in pairs}, key=rank_of)[:size]

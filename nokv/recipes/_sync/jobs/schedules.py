@@ -27,7 +27,6 @@ from nokv.recipes._sync.jobs.job_writes import add_job, now_ms, remove_job
 from nokv.recipes._sync.retries import log
 from nokv.recipes.jobs.cron import next_time_ms
 from nokv.recipes.queue_layout import (
-    KIND,
     SCHEDULED,
     Due,
     Label,
@@ -37,6 +36,7 @@ from nokv.recipes.queue_layout import (
     due_ms,
     encode_label,
     job_id_at,
+    kind_of,
     time_of,
 )
 
@@ -149,7 +149,7 @@ def count_future_jobs(snapshot: Snapshot, keys: QueueKeys) -> int:
     start = prefix + job_id_at(snapshot.ts, b"~")
     count = 0
     for key, _ in snapshot.scan(start, prefix=prefix, keys_only=True):
-        if key.removeprefix(prefix)[KIND] == SCHEDULED:
+        if kind_of(key.removeprefix(prefix)) == SCHEDULED:
             count += 1
     return count
 

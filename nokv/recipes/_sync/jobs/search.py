@@ -3,8 +3,8 @@
 # ruff: noqa
 """Finds the first free jobs in a transaction. This works with all data formats, and with any region boundaries.
 
-The search reads only up to the first job that is not due yet, and the store skips the keys of finished jobs. So its
-time does not grow with the number of jobs.
+The search reads each lane only up to its first job that is not due yet, and the store skips the keys of finished
+jobs. So its time does not grow with the number of jobs.
 """
 
 from dataclasses import dataclass
@@ -12,6 +12,8 @@ from dataclasses import dataclass
 from nokv.client._sync.transactions.txn import Txn
 from nokv.client.key_range import KeyRange, prefix_end
 from nokv.client.lookup import Query
+from nokv.client.results import KV
+from nokv.proto.lanes import HIGH, LAST, LOW, USUAL, lane_end
 from nokv.recipes._sync.jobs.sweeping import Sweeper
 from nokv.recipes.jobs.claims import (
     PAGE,
@@ -24,7 +26,30 @@ from nokv.recipes.leases.lease_terms import Predecessors
 from nokv.recipes.leases.local_line import Blocked
 from nokv.recipes.queue_layout import (
     QueueKeys,
+    job_id_at,
+    without_lane,
 )
+
+
+def scan_due(
+    tx: Txn, prefix: bytes, start: bytes = b"", limit: int | None = None, *, keys_only: bool = False
+) -> list[KV]:
+    """The first pairs of a list of IDs, such as the claims, whose jobs are due. They are in the order of their keys."""
+    due = list[KV]()
+    end = prefix + job_id_at(tx.start_ts, LAST)
+    while limit is None or len(due) < limit:
+        size = PAGE if limit is None or start else limit
+        page = [pair for pair in tx.scan(prefix + start, end, limit=size, keys_only=keys_only, page=size)]
+        for pair in page:
+            name = pair.key.removeprefix(prefix)
+            if prefix + without_lane(name) < end:
+                due.append(pair)
+                start = name + b"\0"
+            else:
+                start = lane_end(name)
+        if len(page) < size:
+            break
+    return due[:limit]
 
 
 @dataclass(eq=False)
@@ -37,9 +62,17 @@ class JobSearch:
     predecessors: Predecessors
 
     def find(self, tx: Txn, wanted: int) -> tuple[list[Free], Blocked]:
-        """The first free jobs, and how long to wait if there is none."""
+        """The first free jobs in the order of the queue, and how long to wait if there is none."""
+        free, blocked = self._find_from(tx, HIGH, wanted)
+        if any(job.job_id.startswith(LOW) for job in free):  # their keys come before those of priority 0
+            usual, _ = self._find_from(tx, USUAL, wanted)
+            if usual:
+                return [*(job for job in free if job.job_id.startswith(HIGH)), *usual][:wanted], blocked
+        return free, blocked
+
+    def _find_from(self, tx: Txn, start: bytes, wanted: int) -> tuple[list[Free], Blocked]:
+        """The first free jobs in the order of their keys."""
         keys = self.keys
-        start = b"0"  # IDs are hex digits
         claims = self._read_claims(tx, start)
         free = list[Free]()
         blocked = Blocked(tx.start_ts)
@@ -57,9 +90,9 @@ class JobSearch:
                 free.append(Free(job_id, raw, claims.attempts.get(job_id, 0)))
                 if len(free) == wanted:
                     break
-            if free or claims.end is None or claims.is_last:
+            if free or claims.resume is None:
                 return free, blocked
-            claims = self._read_claims(tx, start := claims.end)
+            claims = self._read_claims(tx, start := claims.resume)
 
     def wait_s(self, tx: Txn, job_id: bytes) -> float:
         """How long the last worker of a job may still consider its expired claim valid."""

@@ -159,6 +159,25 @@ def test_jobs_are_counted_by_their_state(db, clock, command):
     assert "another prefix" in command("queue", "dead", "q")[1]
 
 
+def test_priorities_and_outcomes_are_shown(db, command):
+    queue = Queue(db, b"q:", nokv.Utf8(), keep=600)
+    low, high = queue.put("a", priority=-3), queue.put("b", priority=7)
+    assert [line.split()[:3] for line in command("queue", "list", "q:")[1].splitlines()] == [
+        ["ID", "STATE", "PRIORITY"],
+        [high, "ready", "7"],
+        [low, "ready", "-3"],
+    ]
+    assert "keys" not in command("queue", "show", "q:")[1]
+
+    queue.get().finish(result={"sent": 1})
+    assert command("queue", "cancel", "q:", "--id", low) == (0, "1 cancelled\n")
+
+    assert command("queue", "list", "q:", "--state", "finished")[1].split()[-1] == '{"sent":1}'
+    assert 'result   {"sent":1}\nattempt 1 on ' in command("queue", "job", "q:", high, "--wait")[1]
+    assert json.loads(command("queue", "job", "q:", low, "--json")[1])["state"] == "cancelled"
+    assert command("queue", "job", "q:", "abc")[0] == 3
+
+
 def test_failing_jobs_are_found_and_run_again(db, command):
     queue = Queue(db, b"q:", nokv.Utf8(), backoff=600)
     first, second = queue.put("a", key="bill:1"), queue.put("b")

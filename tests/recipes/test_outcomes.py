@@ -20,7 +20,7 @@ def queue(db):
 
 
 def fail(job):
-    raise OSError(f"no luck with \ud800 in {job.value}")
+    raise OSError(f"no luck with {job.value}")
 
 
 def count_death(tx, job):
@@ -50,10 +50,18 @@ def test_an_outcome_has_the_result_and_each_attempt(queue, clock):
     job = queue.job(job_id)
     first, second = job.log
     assert (job.state, job.result, job.attempts) == ("finished", {"double": 8}, 2)
-    assert (first.error, first.error_class) == (r"OSError: no luck with \ud800 in 4", "builtins.OSError")
+    assert (first.error, first.error_class) == ("OSError: no luck with 4", "builtins.OSError")
     assert "in fail" in first.traceback and second.error is None and first.worker == second.worker != ""
     times = job.due, first.started, second.started, job.ended
     assert [round((time - job.put_at).total_seconds()) for time in times] == [1, 2, 8, 11]
+
+
+def test_an_error_that_is_no_valid_unicode_is_stored_with_escapes(queue):
+    job_id = queue.put(1)
+    queue.get().fail(OSError("\ud800"))
+
+    (attempt,) = queue.job(job_id).log
+    assert attempt.error == attempt.traceback.strip() == r"OSError: \ud800"
 
 
 def test_a_result_is_stored_only_with_the_commit_of_its_transaction(db, queue):
@@ -101,7 +109,7 @@ def test_other_queues_refuse_outcomes_and_ignore_what_handlers_return(db):
     assert list(db.scan()) == []
 
 
-@pytest.mark.parametrize("job_id", ["", "unknown", "fe" * 12, "a:value", "\ud800", "f" * 5000])
+@pytest.mark.parametrize("job_id", ["", "unknown", "fe" * 12, "a:value", "\ud800", "f" * 5000], ids=range(6))
 def test_an_unknown_id_is_not_found(queue, job_id):
     assert queue.job(job_id) is None and not queue.cancel(id=job_id)
     with pytest.raises(JobNotFoundError, match="expired"):

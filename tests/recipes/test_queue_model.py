@@ -16,8 +16,8 @@ import nokv
 from nokv.backup.dump import back_up
 from nokv.backup.files import Directory
 from nokv.backup.restore import restore
-from nokv.recipes import AsyncQueue
-from nokv.testing import AsyncMemoryClient, ManualClock
+from nokv.recipes import AsyncQueue, JobNotFoundError, Queue
+from nokv.testing import AsyncMemoryClient, ManualClock, MemoryClient
 from ops.cluster_tests.program import Skipped
 from tests.recipes.last_release import import_last_release
 
@@ -361,3 +361,31 @@ def test_a_queue_behaves_like_its_model(seed, tmp_path):
 @pytest.mark.parametrize("seed", range(60))
 def test_workers_of_the_last_release_lose_no_job_and_their_leftovers_are_swept(seed, tmp_path, last_release):
     asyncio.run(play(seed, tmp_path, last_release))
+
+
+@pytest.mark.slow
+@pytest.mark.xdist_group("last release")
+def test_a_worker_of_the_last_release_loses_no_job_with_a_priority_or_an_outcome(last_release):
+    clock = ManualClock()
+    done = []
+
+    def fail_once(job):
+        if job.attempt == 1 and job.value % 2:
+            raise OSError
+        done.append(job.value)
+
+    with MemoryClient(clock=clock) as db, last_release.testing.MemoryClient(db.store) as old_db:
+        queue = Queue(db, b"q:", nokv.Int(), keep=600)
+        ids = [
+            queue.put(number, priority=number // 2, key=f"{number}" if number % 3 else None) for number in range(-6, 7)
+        ]
+        for _ in range(2):
+            last_release.recipes.work(
+                last_release.recipes.Queue(old_db, b"q:", last_release.Int()), fail_once, until_idle=True
+            )
+            clock.advance(60)
+
+        assert sorted(done) == list(range(-6, 7))
+        for job_id in ids:
+            with pytest.raises(JobNotFoundError):
+                queue.wait(job_id)

@@ -46,7 +46,7 @@ lazy from nokv.recipes._sync.lock import Lock as Lock
 lazy from nokv.recipes._sync.queue import Queue as Queue
 lazy from nokv.recipes._sync.registration import Registration as Registration
 lazy from nokv.recipes._sync.worker import work as work
-lazy from nokv.recipes.attempt_log import Attempt as Attempt
+lazy from nokv.recipes.attempt_log import JobAttempt as JobAttempt
 lazy from nokv.recipes.errors import JobNotFoundError as JobNotFoundError
 lazy from nokv.recipes.errors import LeaseLostError as LeaseLostError
 lazy from nokv.recipes.jobs.states import QueuedJob as QueuedJob

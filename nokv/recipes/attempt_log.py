@@ -21,7 +21,7 @@ TRACEBACK_CHARACTERS_MAX: Final = 10_000
 NO_RESULT: Final = "the claim has expired: the worker has died, was cut off, or has dropped the job"
 
 
-class Attempt(Struct, frozen=True, omit_defaults=True):
+class JobAttempt(Struct, frozen=True, omit_defaults=True):
     """One attempt of a job. If its claim has expired, only `number` and `error` are known."""
 
     number: int
@@ -39,14 +39,15 @@ class Attempt(Struct, frozen=True, omit_defaults=True):
     traceback: str = ""
     """The exception as Python prints it."""
 
-    def failed(self, reason: str, error: BaseException | None = None) -> Attempt:
-        """The same attempt with its failure."""
-        attempt = replace(self, error=storable(reason[:ERROR_CHARACTERS_MAX]))
-        if error is None:
-            return attempt
-        traceback = "".join(format_exception(error))[-TRACEBACK_CHARACTERS_MAX:]
-        error_class = f"{type(error).__module__}.{type(error).__qualname__}"
-        return replace(attempt, error_class=error_class, traceback=storable(traceback))
+
+def with_failure(attempt: JobAttempt, reason: str, error: BaseException | None = None) -> JobAttempt:
+    """The same attempt with its failure."""
+    attempt = replace(attempt, error=storable(reason[:ERROR_CHARACTERS_MAX]))
+    if error is None:
+        return attempt
+    traceback = "".join(format_exception(error))[-TRACEBACK_CHARACTERS_MAX:]
+    error_class = f"{type(error).__module__}.{type(error).__qualname__}"
+    return replace(attempt, error_class=error_class, traceback=storable(traceback))
 
 
 class Kept(Struct, frozen=True, omit_defaults=True):
@@ -54,21 +55,21 @@ class Kept(Struct, frozen=True, omit_defaults=True):
 
     keep_ms: int
     put_at: datetime | None = None
-    log: tuple[Attempt, ...] = ()
+    log: tuple[JobAttempt, ...] = ()
 
-    def after(self, attempt: Attempt) -> Kept:
+    def after(self, attempt: JobAttempt) -> Kept:
         """The record after an attempt has ended."""
         return replace(self, log=(*self.log, attempt)[-ATTEMPTS_MAX:])
 
-    def log_of(self, attempts: int, running: Attempt | None = None) -> tuple[Attempt, ...]:
+    def log_of(self, attempts: int, running: JobAttempt | None = None) -> tuple[JobAttempt, ...]:
         """The last of a job's `attempts`, including those that have left no record."""
         known = {attempt.number: attempt for attempt in (*self.log, running) if attempt is not None}
         numbers = range(1, attempts + 1)[-ATTEMPTS_MAX:]
-        return tuple(known.get(number) or Attempt(number, error=NO_RESULT) for number in numbers)
+        return tuple(known.get(number) or JobAttempt(number, error=NO_RESULT) for number in numbers)
 
 
 def worker_name() -> str:
-    """The name of this process in `Attempt.worker`."""
+    """The name of this process in `JobAttempt.worker`."""
     return storable(f"{socket.gethostname()}:{os.getpid()}")
 
 

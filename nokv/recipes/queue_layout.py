@@ -48,7 +48,7 @@ from nokv.client.limits import VALUE_TTL_MS_MAX
 from nokv.proto.ids import Ts, physical_ms, ts_of
 from nokv.proto.kv import Mutation, MutationOp
 from nokv.proto.lanes import LANE_BYTES, USUAL, lane_of
-from nokv.recipes.attempt_log import ERROR_CHARACTERS_MAX, Attempt, Kept, storable
+from nokv.recipes.attempt_log import ERROR_CHARACTERS_MAX, JobAttempt, Kept, storable
 from nokv.recipes.errors import call_program
 
 ATTEMPT: Final = b":attempt"
@@ -196,6 +196,12 @@ def has_moved(job_id: bytes) -> bool:
     return job_id[at - 1 : at] == MOVED
 
 
+def is_plain(job_id: bytes) -> bool:
+    """Whether an ID shows that its job has neither a label nor a history."""
+    at = TS_DIGITS if job_id >= USUAL else LANE_BYTES + TS_DIGITS
+    return job_id[at - 1 : at] != MOVED and job_id[at : at + 2] not in (KEYED, SCHEDULED)
+
+
 def without_lane(job_id: bytes) -> bytes:
     """The ID from its timestamp on."""
     return job_id.removeprefix(lane_of(job_id))
@@ -309,7 +315,7 @@ class History(Struct, frozen=True, omit_defaults=True):
         """The history after an attempt has failed."""
         return History(self.due_ms, self.key, _stored_text(error).decode(), kept=self.kept)
 
-    def after_attempt(self, attempt: Attempt) -> History:
+    def after_attempt(self, attempt: JobAttempt) -> History:
         """The history with an attempt that has ended, if the job's outcome is kept."""
         return self if self.kept is None else replace(self, kept=self.kept.after(attempt))
 

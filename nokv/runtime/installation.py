@@ -87,7 +87,7 @@ def finish_imports() -> None:
             if hasattr(module, "__path__"):
                 continue
             for name, value in list(vars(module).items()):
-                if isinstance(value, LazyImportType):
+                if type(value) is LazyImportType:  # isinstance would evaluate proxies, such as Django's settings
                     getattr(module, name)
 
 

@@ -598,7 +598,8 @@ class AsyncQueue[V](AsyncIterator[AsyncJob[V]]):
         keeper = Keeper()
         for job in taken.jobs:
             key = keys.jobs + job.job_id
-            if kind_of(job.job_id) in (KEYED, SCHEDULED):
+            may_have_label = isinstance(job, Undecodable) or job.history is not None
+            if may_have_label and kind_of(job.job_id) in (KEYED, SCHEDULED):
                 self._sweeper.note_label()
             if not isinstance(job, Undecodable):
                 lease = AsyncLease(db, job.claim, written, keeper)

@@ -28,16 +28,16 @@ from nokv.recipes._sync.jobs.job_writes import Stored, fail_job, give_back_job, 
 from nokv.recipes._sync.leases.lease import Lease, remove_lease
 from nokv.recipes._sync.retries import Retries, add_to, clean_up, commit_if, log, transact
 from nokv.recipes.arguments import checked_delay, checked_kind
-from nokv.recipes.attempt_log import Attempt, worker_name
+from nokv.recipes.attempt_log import JobAttempt, with_failure, worker_name
 from nokv.recipes.errors import WrongHandler, call_program, error_text
 from nokv.recipes.leases.lease_terms import TTL_S
 from nokv.recipes.queue_layout import (
+    ATTEMPT,
     Due,
     History,
     Outcome,
     QueueKeys,
     RetryPolicy,
-    has_moved,
     suffix_of,
 )
 lazy from nokv.recipes._sync.queue import Queue
@@ -113,8 +113,6 @@ class Job[V]:
         self._queue = queue
         self._read_history = history
         self._running = running
-        self.id = suffix_of(self._id).decode("latin-1")
-        """The id that `put` has returned."""
         self.value = value
         """The value that was put into the queue."""
         self.attempt = attempt
@@ -144,6 +142,11 @@ class Job[V]:
     # The following attributes are computed on first use, because most handlers need none of them.
 
     @cached_property
+    def id(self) -> str:
+        """The id that `put` has returned."""
+        return suffix_of(self._id).decode("latin-1")
+
+    @cached_property
     def queue(self) -> Queue[V]:
         """The queue object that has returned the job."""
         if self._queue is None:
@@ -161,12 +164,12 @@ class Job[V]:
         return priority_of(self._id)
 
     @cached_property
-    def log(self) -> tuple[Attempt, ...]:
+    def log(self) -> tuple[JobAttempt, ...]:
         """The last attempts including this one, if the job's outcome is kept."""
         kept = self._history.kept
         if kept is None or self._running is None:
             return ()
-        return kept.log_of(self.attempt, Attempt(self.attempt, worker_name(), self._running.started))
+        return kept.log_of(self.attempt, JobAttempt(self.attempt, worker_name(), self._running.started))
 
     @cached_property
     def put_at(self) -> datetime | None:
@@ -298,12 +301,12 @@ class Job[V]:
         """The job after this attempt has failed."""
         history = replace(self._history, has_expired=False)
         if self._running is not None:
-            history = history.after_attempt(self._ended_attempt(self._running).failed(reason, error))
+            history = history.after_attempt(with_failure(self._ended_attempt(self._running), reason, error))
         return Stored(self._id, value, int(self._attempts), history)
 
-    def _ended_attempt(self, running: Running) -> Attempt:
+    def _ended_attempt(self, running: Running) -> JobAttempt:
         took = timedelta(seconds=self._db.expiry_clock().now() - running.clock_s)
-        return Attempt(int(self._attempts), worker_name(), running.started, running.started + took)
+        return JobAttempt(int(self._attempts), worker_name(), running.started, running.started + took)
 
     def _outcome_puts(self, running: Running) -> list[Mutation]:
         """The mutations that store the outcome of the finished job. Raises CodecError or LimitError."""
@@ -475,9 +478,12 @@ class Job[V]:
     def _remove(self, needs_claim: bool) -> bool:
         """Remove the job with its claim, if it is still ours."""
         values = self._ownership(needs_claim=needs_claim)
-        keys = self._keys.of_job(self._id)
-        history_keys = self._histories.keys_to_delete(self._id) if has_moved(self._id) else ()
-        keys += history_keys
+        history_keys: tuple[bytes, ...] = ()
+        if self._queue is not None and self._read_history is None:  # the queue has found the ID to be plain
+            keys: tuple[bytes, ...] = self._key, self._claim_key + ATTEMPT
+        else:
+            history_keys = self._histories.keys_to_delete(self._id)
+            keys = self._keys.of_job(self._id) + history_keys
         deletes = [*[Mutation(MutationOp.DELETE, key) for key in keys], *self._lease.terms.removal()]
         outcome = [] if self._running is None else self._outcome_puts(self._running)
         write = Write(deletes + outcome, list(map(Condition, values, values.values(), strict=True)))

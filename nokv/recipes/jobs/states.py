@@ -7,7 +7,7 @@ from typing import Any, Literal, NamedTuple
 
 from nokv.client.spaces.codecs import Codec
 from nokv.proto.lanes import priority_of
-from nokv.recipes.attempt_log import Attempt
+from nokv.recipes.attempt_log import JobAttempt
 from nokv.recipes.errors import decoded_or_none
 from nokv.recipes.queue_layout import (
     DELAYED,
@@ -99,7 +99,7 @@ class QueuedJob[V]:
     """When the job was put, in UTC."""
     ended: datetime | None = None
     """When the job was finished or cancelled, or has died."""
-    log: tuple[Attempt, ...] = ()
+    log: tuple[JobAttempt, ...] = ()
     """The last ten attempts, including a running one."""
     result: Any = None
     """The decoded result of a finished job."""
@@ -108,13 +108,13 @@ class QueuedJob[V]:
 
 
 def queued_job[V](
-    keys: QueueKeys, codecs: Codecs[V], entry: Entry, history: History, raw: bytes, running: Attempt | None = None
+    keys: QueueKeys, codecs: Codecs[V], entry: Entry, history: History, raw: bytes, running: JobAttempt | None = None
 ) -> QueuedJob[V]:
     """Describe a job. `running` has what is known about its running attempt."""
     job_id, state, attempts = entry
     kept = history.kept
     if state == "running":
-        running = running or Attempt(attempts)
+        running = running or JobAttempt(attempts)
     key = (keys.dead_jobs if state == "dead" else keys.jobs) + job_id
     return QueuedJob(
         id=suffix_of(job_id).decode(),

@@ -49,7 +49,7 @@ PAGES: Final = {
         "Recipes",
         "queues of jobs, locks, elections, registries and local copies",
         "[Recipes](../../recipes.md)",
-        "Queue Job nokv.recipes._sync.job.Jobs DeadJob QueuedJob Attempt QueueStats Schedule work async_work "
+        "Queue Job nokv.recipes._sync.job.Jobs DeadJob QueuedJob JobAttempt QueueStats Schedule work async_work "
         "QueueCollector Lock Election Registration CachedSpace",
     ),
     "testing": Page(

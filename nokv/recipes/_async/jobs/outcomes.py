@@ -16,7 +16,7 @@ from nokv.recipes._async.jobs.histories import Histories
 from nokv.recipes._async.jobs.job_writes import cancel_job, read_history
 from nokv.recipes._async.retries import Retries, transact
 from nokv.recipes.arguments import checked_id
-from nokv.recipes.attempt_log import Attempt
+from nokv.recipes.attempt_log import JobAttempt
 from nokv.recipes.errors import JobNotFoundError
 from nokv.recipes.jobs.claims import worker_of
 from nokv.recipes.jobs.states import Codecs, Entry, QueuedJob, ended_job, queued_job, state_of
@@ -48,7 +48,7 @@ async def read_job[V](tx: AsyncTxn, histories: Histories, codecs: Codecs[V], suf
     entry = Entry(job_id, state_of(claim, attempts), attempts)
     running = None
     if claim not in (None, DELAYED) and (claimed_ts := await tx.written_at(keys.attempts(job_id))):
-        running = Attempt(attempts, worker_of(claim), time_of(physical_ms(Ts(claimed_ts))))
+        running = JobAttempt(attempts, worker_of(claim), time_of(physical_ms(Ts(claimed_ts))))
     history = await read_history(tx, histories, job_id, attempts)
     return queued_job(keys, codecs, entry, history, stored[keys.jobs + job_id], running)
 

@@ -59,7 +59,7 @@ from nokv.recipes._sync.leases.lease import remove_lease
 from nokv.recipes._sync.leases.line import TICKET_TTL_S
 from nokv.recipes._sync.leases.turns import Turns
 from nokv.recipes._sync.retries import add_to, transact
-from nokv.recipes.attempt_log import NO_RESULT, Attempt, worker_name
+from nokv.recipes.attempt_log import NO_RESULT, JobAttempt, with_failure, worker_name
 from nokv.recipes.errors import call_program
 from nokv.recipes.jobs.claims import (
     Claimed,
@@ -80,7 +80,7 @@ from nokv.recipes.queue_layout import (
     Outcome,
     QueueKeys,
     RetryPolicy,
-    has_moved,
+    is_plain,
     kind_of,
     new_suffix,
     time_of,
@@ -255,14 +255,14 @@ class NextJobs[V]:
         to_move = []
         has_histories = self.histories.kept is not None
         for job in batch:
-            kind = kind_of(job.job_id)
+            has_records = not is_plain(job.job_id)
             with suppress(ValueError):
-                if not job.attempts and kind != SCHEDULED:
+                if not job.attempts and not (has_records and kind_of(job.job_id) == SCHEDULED):
                     value = call_program(self.codec.decode, job.raw)
                     taken.jobs.append(
                         Claimed(job.job_id, value, 1, self._terms(taken, job.job_id), job.raw, reply.commit_ts)
                     )
-                    has_histories |= kind == KEYED or has_moved(job.job_id)
+                    has_histories |= has_records
                     continue
             to_move.append(job)
         if has_histories:
@@ -400,7 +400,9 @@ class NextJobs[V]:
         reason = f"cannot be decoded: {error}"
         # Retry the job, because a worker of a newer release may be able to decode it.
         now = time_of(now_ms(tx))
-        history = job.history.after_attempt(Attempt(job.attempts + 1, worker_name(), now, now).failed(reason, error))
+        history = job.history.after_attempt(
+            with_failure(JobAttempt(job.attempts + 1, worker_name(), now, now), reason, error)
+        )
         failed = job._replace(attempts=job.attempts + 1, history=history)
         fail_job(tx, self.histories, self.policy, failed, reason)
         return Undecodable(job.job_id, error, self.policy.is_exhausted(job.attempts + 1))

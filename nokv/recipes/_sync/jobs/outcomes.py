@@ -19,7 +19,7 @@ from nokv.recipes._sync.jobs.histories import Histories
 from nokv.recipes._sync.jobs.job_writes import cancel_job, read_history
 from nokv.recipes._sync.retries import Retries, transact
 from nokv.recipes.arguments import checked_id
-from nokv.recipes.attempt_log import Attempt
+from nokv.recipes.attempt_log import JobAttempt
 from nokv.recipes.errors import JobNotFoundError
 from nokv.recipes.jobs.claims import worker_of
 from nokv.recipes.jobs.states import Codecs, Entry, QueuedJob, ended_job, queued_job, state_of
@@ -51,7 +51,7 @@ def read_job[V](tx: Txn, histories: Histories, codecs: Codecs[V], suffix: bytes)
     entry = Entry(job_id, state_of(claim, attempts), attempts)
     running = None
     if claim not in (None, DELAYED) and (claimed_ts := tx.written_at(keys.attempts(job_id))):
-        running = Attempt(attempts, worker_of(claim), time_of(physical_ms(Ts(claimed_ts))))
+        running = JobAttempt(attempts, worker_of(claim), time_of(physical_ms(Ts(claimed_ts))))
     history = read_history(tx, histories, job_id, attempts)
     return queued_job(keys, codecs, entry, history, stored[keys.jobs + job_id], running)
 

@@ -45,6 +45,18 @@ class Timers(Empty):
         await self.queue.schedule("report", "report", cron="@yearly")
 
 
+class Cancelled(Empty):
+    async def arrange(self):
+        self.queue = queue_of(self.db, keep=DAY_S)
+        other = queue_of(self.other, keep=DAY_S)
+        self.job_id = await other.put("cancelled", priority=1)
+        await other.cancel(id=self.job_id)
+
+
+async def state_of(job):
+    return (await job).state
+
+
 class Retrying(Empty):
     async def arrange(self):
         await super().arrange()
@@ -143,6 +155,10 @@ READS = {
     "Queue.jobs": lambda s: length(s.queue.jobs()),
     "Queue.schedules": lambda s: s.queue.schedules(),
 }
+OUTCOME_READS = {
+    "Queue.job": lambda s: state_of(s.queue.job(s.job_id)),
+    "Queue.wait": lambda s: state_of(s.queue.wait(s.job_id, 5)),
+}
 ADDITIONS = {
     "Queue.put": lambda s, tx: length(s.queue.put("new", tx=tx)),
     "Queue.put: delayed": lambda s, tx: length(s.queue.put("new", delay=DAY_S, tx=tx)),
@@ -174,6 +190,7 @@ LIST_BLOCKS = {
 
 SCENARIOS = [
     *scenarios(Timers, read_only, READS),
+    *scenarios(Cancelled, read_only, OUTCOME_READS),
     *scenarios(Dead, read_only, {"Queue.dead": lambda s: length(s.queue.dead())}),
     *scenarios(Empty, atomic, alone_and_in_transaction(ADDITIONS)),
     *scenarios(Timers, atomic, alone_and_in_transaction(TIMER_CHANGES)),

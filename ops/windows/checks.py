@@ -212,6 +212,7 @@ STEPS: Final = (
     Step("table drop users --yes", "dropped"),
     Step("queue show {queue}", "dead"),
     Step("queue list {queue}", "later"),
+    Step("queue job {queue} 0123", "is unknown", (3,)),
     Step("queue keys {queue}", "reminder"),
     Step("queue schedules {queue}", "Europe/Oslo"),
     Step("queue dead {queue}", "declined"),

@@ -9,7 +9,7 @@ from typing import Final, Protocol, cast
 from nokv.client.errors import UsageError
 from nokv.client.limits import VALUE_TTL_MS_MAX, Duration, checked_seconds
 from nokv.proto.lanes import PRIORITY_MAX, lane_for
-from nokv.recipes.queue_layout import EPOCH, NOW, Due
+from nokv.recipes.queue_layout import EPOCH, NO_KEY, NOW, Due
 
 NAME_CHARACTERS_MAX: Final = 1000
 """The longest key of a job or name of a schedule. The limit exists because workers read many names in one request."""
@@ -18,6 +18,7 @@ CLASS_HINT: Final = "with asyncio, use the classes that begin with Async, and ot
 WORK_HINT: Final = "use work() with a Queue and a plain function, or async_work() with an AsyncQueue and `async def`"
 
 _ID: Final = re.compile(r"[0-9a-f]{1,64}")
+_NEW_ID: Final = re.compile(NO_KEY.decode() + "0[0-9a-f]{23}")
 
 
 class Event(Protocol):
@@ -97,6 +98,13 @@ def checked_id(job_id: str) -> bytes:
         raise TypeError(f"the id of a job must be a str, not {type(job_id).__name__}")
     # Any other text names no job, and must not name another key of the queue.
     return job_id.encode() if _ID.fullmatch(job_id) else b"unknown"
+
+
+def checked_new_id(job_id: str) -> bytes:
+    """The suffix for an id from `new_id`. Raises UsageError."""
+    if not isinstance(job_id, str) or not _NEW_ID.fullmatch(job_id):
+        raise UsageError(f"the id {job_id!r:.80} does not come from new_id(); key= takes a name of your choice")
+    return job_id.encode()
 
 
 def checked_text(name: str, text: str) -> str:

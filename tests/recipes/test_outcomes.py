@@ -116,6 +116,32 @@ def test_an_unknown_id_is_not_found(queue, job_id):
         queue.wait(job_id)
 
 
+def test_a_put_with_a_new_id_adds_its_job_once_in_any_state(queue, clock):
+    job_id = queue.new_id()
+    assert queue.job(job_id) is None
+    for handler in (fail, lambda job: job.value, fail):
+        assert queue.put(1, id=job_id, priority=3) == queue.put(2, id=job_id) == job_id
+        work(queue, handler, until_idle=True)
+        clock.advance(6)
+
+    job = queue.job(job_id)
+    assert (job.state, job.result, job.attempts, job.priority, queue.size()) == ("finished", 1, 2, 3, 0)
+
+
+def test_put_takes_only_an_id_from_new_id(queue):
+    for arguments in ({"id": "order-5"}, {"id": queue.new_id(), "key": "order-5"}):
+        with pytest.raises(nokv.UsageError, match="key"):
+            queue.put(1, **arguments)
+
+
+def test_the_end_of_a_block_stores_the_result_and_completes_the_log(queue):
+    job_id = queue.put(1)
+    with queue.get() as job:
+        job.result = "done"
+        assert job.log[-1].ended is None
+    assert (queue.job(job_id).result, queue.job(job_id).log) == ("done", job.log)
+
+
 def test_the_jobs_of_a_schedule_have_outcomes(queue, clock):
     queue.schedule("tick", 1, cron="* * * * *")
     clock.advance(61)
@@ -164,6 +190,17 @@ def test_each_death_after_the_first_hook_reaches_it_once(db, clock):
 
     assert deaths(db) == {1: 1, 2: 1, 3: 1}
     assert [job.attempts for job in queue.dead()] == [1] * 4
+
+
+def test_until_idle_runs_the_hook_for_a_job_that_dies_in_the_last_claim(db, clock):
+    queue = Queue(db, b"q:", nokv.Int(), max_attempts=1)
+    queue.put(1)
+    queue.get()._lease.stop()  # the worker has died
+    clock.advance(60)
+
+    work(queue, fail, until_idle=True, on_dead=count_death)
+
+    assert deaths(db) == {1: 1}
 
 
 def test_the_hook_can_write_after_the_timeout_of_the_job(db):

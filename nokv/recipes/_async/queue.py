@@ -30,7 +30,7 @@ from nokv.recipes._async.jobs.histories import REFUSALS, Histories
 from nokv.recipes._async.jobs.inspection import count_jobs, find_entries, list_jobs, read_dead
 from nokv.recipes._async.jobs.job_keys import cancel_keyed, put_keyed
 from nokv.recipes._async.jobs.job_writes import Stored, add_job, make_due, remove_dead, revive_job
-from nokv.recipes._async.jobs.outcomes import cancel_by_id, read_job, wait_for_end
+from nokv.recipes._async.jobs.outcomes import cancel_by_id, put_by_id, read_job, wait_for_end
 from nokv.recipes._async.jobs.schedules import (
     count_future_jobs,
     describe_change,
@@ -42,7 +42,15 @@ from nokv.recipes._async.jobs.sweeping import Sweeper
 from nokv.recipes._async.leases.lease import AsyncLease, Keeper
 from nokv.recipes._async.leases.line import Waiter
 from nokv.recipes._async.retries import ISOLATION, Gate, Retries, log, transact
-from nokv.recipes.arguments import checked_delay, checked_due, checked_id, checked_kind, checked_limit, checked_text
+from nokv.recipes.arguments import (
+    checked_delay,
+    checked_due,
+    checked_id,
+    checked_kind,
+    checked_limit,
+    checked_new_id,
+    checked_text,
+)
 from nokv.recipes.attempt_log import Kept
 from nokv.recipes.errors import DeclinedError, decoded_or_none
 from nokv.recipes.jobs.claims import Claimed, Hints, LastCall, Undecodable, additions_to
@@ -55,6 +63,7 @@ from nokv.recipes.queue_layout import (
     SCHEDULED,
     TS_DIGITS,
     DeadJob,
+    Due,
     Label,
     QueueKeys,
     RetryPolicy,
@@ -193,6 +202,7 @@ class AsyncQueue[V](AsyncIterator[AsyncJob[V]]):
         priority: int = 0,
         key: str | None = None,
         replace: bool = False,
+        id: str | None = None,
     ) -> str:
         """Add a job at the end, and return the `id` that it has in all attempts. With `tx` it is added when that
         transaction commits.
@@ -204,12 +214,17 @@ class AsyncQueue[V](AsyncIterator[AsyncJob[V]]):
             key: a name for `cancel`. If a job with this key waits and was never taken, that job stays, and this call
                 returns its id. A worker gets that job only after `tx` has committed, or else `tx` has a conflict.
             replace: remove that waiting job instead, and add the new one.
+            id: an id from `new_id`. Nothing is added if the queue knows this id, so the call can be repeated.
 
         Raises:
             CodecError, TypeError: the codec does not support the value.
             UsageError: an argument is invalid.
             NokvError: the request has failed.
         """
+        if id is not None:
+            if key is not None or replace:
+                raise UsageError("the job has both an id and a key: give only one of them")
+            return await self._put_once(value, checked_new_id(id), checked_due(delay, at, priority), tx)
         if key is not None:
             due = checked_due(delay, at, priority)
             put = partial(
@@ -231,6 +246,20 @@ class AsyncQueue[V](AsyncIterator[AsyncJob[V]]):
         if at is not None:
             return (await self.put_many((value,), tx=tx, delay=delay, at=at))[0]
         return (await self.put_many((value,), tx=tx, delay=delay))[0]
+
+    def new_id(self) -> str:
+        """An id for `put`, for a program that needs the id before it adds the job. The queue must have `keep`."""
+        self._check_keeps("new_id")
+        return (NO_KEY + new_suffix()).decode()
+
+    async def _put_once(self, value: V, suffix: bytes, due: Due, tx: AsyncTxn | None) -> str:
+        self._check_keeps("put(id=)")
+        encoded = frozen(self._codec.encode(value))
+        await self._db.require_format(OUTCOMES_FORMAT)
+        await self._add_labelled(
+            tx, partial(put_by_id, histories=self._histories, suffix=suffix, value=encoded, due=due)
+        )
+        return suffix.decode()
 
     async def put_many(
         self,

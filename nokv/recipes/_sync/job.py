@@ -117,6 +117,8 @@ class Job[V]:
         """The value that was put into the queue."""
         self.attempt = attempt
         """How often the job was taken, from 1."""
+        self.result: object = None
+        """The result that the end of the job's block stores, if the job's outcome is kept."""
 
         # Volatile
         self._is_finished = False
@@ -126,7 +128,8 @@ class Job[V]:
         self._postponement: Postponement | None = None
         self._failure: str | None = None
         """The error of the last call of `fail`, which may have failed itself."""
-        self._result: object = None
+        self._finished_attempt: JobAttempt | None = None
+        """This attempt in the last outcome that was prepared."""
         self._is_fatal = False
         """Whether `_failure` says that the result cannot be stored. A retry would only repeat the job's work."""
         self._entered_pid = 0
@@ -163,13 +166,16 @@ class Job[V]:
         """The priority that `put` has given the job."""
         return priority_of(self._id)
 
-    @cached_property
+    @property
     def log(self) -> tuple[JobAttempt, ...]:
-        """The last attempts including this one, if the job's outcome is kept."""
+        """The last attempts including this one, if the job's outcome is kept. This attempt has `ended` once the job is
+        known to be finished."""
         kept = self._history.kept
         if kept is None or self._running is None:
             return ()
-        return kept.log_of(self.attempt, JobAttempt(self.attempt, worker_name(), self._running.started))
+        is_finished = (self._is_finished or self._has_committed) and self._failure is None and not self._postponement
+        own = self._finished_attempt if is_finished else None
+        return kept.log_of(self.attempt, own or JobAttempt(self.attempt, worker_name(), self._running.started))
 
     @cached_property
     def put_at(self) -> datetime | None:
@@ -208,7 +214,8 @@ class Job[V]:
         """
         if result is not None and self._running is None:
             raise UsageError("the queue keeps no results: give it keep=, such as keep=timedelta(days=1)")
-        self._result = result
+        if result is not None:
+            self.result = result
         if tx is None:
             self._lease.stop()
             if not self._remove(needs_claim=True):
@@ -313,14 +320,14 @@ class Job[V]:
         bytes_max = self._db.limits.value_bytes_max
         try:
             result = (
-                None if self._result is None else frozen(call_program(self.queue._codecs.result.encode, self._result))
+                None if self.result is None else frozen(call_program(self.queue._codecs.result.encode, self.result))
             )
         except ValueError as error:
             raise self._fatal(CodecError(f"the result cannot be encoded: {error}")) from error
         if result is not None and len(result) > bytes_max:
             raise self._fatal(LimitError("value_bytes_max", bytes_max, len(result)))
 
-        attempt = self._ended_attempt(running)
+        attempt = self._finished_attempt = self._ended_attempt(running)
         history = self._history.after_attempt(attempt)
         outcome = Outcome(self._id, "finished", attempt.ended, attempt.number, history)
         return self._keys.outcome_puts(outcome, running.raw, result, bytes_max)

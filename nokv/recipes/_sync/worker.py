@@ -57,7 +57,7 @@ class Served(NamedTuple):
     handler: Callable[[Job[Any]], object]
     timeout_s: float | None
     deaths: Deaths[Any] | None = None
-    """The origin of the jobs, if they are notices of dead jobs."""
+    """The queue's hook for dead jobs."""
 
 
 # In a union with Iterable, mypy cannot infer a dict whose queues have different types.
@@ -103,9 +103,9 @@ def work[V](
 
     A job is finished when its handler returns. A queue with `keep` stores the returned value as the job's result.
 
-    If the handler raises an exception, the error is logged, and the job is
-    tried again later or becomes a dead job. The worker continues, also after an outage. If it loses its access rights,
-    it waits for them. A job whose claim has expired may have killed its last worker, so it runs without other jobs.
+    If the handler raises an exception, the error is logged, and the job is tried again later or becomes a dead job.
+    The worker continues, also after an outage. If it loses its permissions, it waits for them. A job whose claim has
+    expired may have killed its last worker, so it runs without other jobs.
 
     Args:
         queues: a queue, a list of queues, or a mapping from each queue to its handler.
@@ -145,16 +145,17 @@ def work[V](
         raise TypeError(f"stop must be an Event of threading or asyncio, not {type(stop).__name__}")
 
     # Notices come first, so that a backlog of jobs does not hide the deaths.
-    served = [Served(one.notices, one.report, None, one) for one in _checked_hooks(checked, on_dead)]
-    served += [Served(queue, one, timeout_s) for queue, one in zip(checked, handlers, strict=True)]
+    hooks = _checked_hooks(checked, on_dead)
+    served = [Served(deaths.notices, deaths.report, None) for deaths in hooks.values()]
+    served += [Served(queue, one, timeout_s, hooks.get(queue)) for queue, one in zip(checked, handlers, strict=True)]
     Worker(served, concurrency, order, stop, until_idle=until_idle).run(grace_s)
 
 
 def _checked_hooks(
     queues: list[Queue[Any]], on_dead: DeadHook | Mapping[Queue[Any], DeadHook] | None
-) -> list[Deaths[Any]]:
+) -> dict[Queue[Any], Deaths[Any]]:
     if on_dead is None:
-        return []
+        return {}
     hooks = on_dead if isinstance(on_dead, Mapping) else dict.fromkeys(queues, on_dead)
     for queue, hook in hooks.items():
         if queue not in queues:
@@ -162,7 +163,7 @@ def _checked_hooks(
         if not callable(hook):
             raise TypeError(f"on_dead must be a function that takes a transaction and a job, not {type(hook).__name__}")
         check_handler(hook)
-    return [Deaths(queue, hook) for queue, hook in hooks.items()]
+    return {queue: Deaths(queue, hook) for queue, hook in hooks.items()}
 
 
 def _checked_handler[V](
@@ -373,9 +374,9 @@ class Worker:
             if not is_no_job(error):
                 raise
             if self._until_idle and runner.may_take:
+                # Look for deaths only now, because the request that has found no job may have caused one.
                 new_notices, _ts = (0, 0) if served.deaths is None else served.deaths.collect()
-                if not new_notices:
-                    runner.note_empty()
+                runner.note_empty(has_added_jobs=new_notices > 0)
         except ACCESS_ERRORS as error:
             if self._until_idle or not runner.source.has_started:
                 raise
@@ -412,5 +413,5 @@ class Worker:
             self._overdue_at.pop(name, None)
         if self._caller.now() > overdue_at:
             raise overdue(timeout_s)
-        if job._result is None:  # otherwise `finish` has got the result, but has raised an error
-            job._result = result
+        if job.result is None:  # otherwise the handler has set it, or has passed it to a `finish` that has failed
+            job.result = result

@@ -212,9 +212,11 @@ class Runner:
         self._become(State.RUNNING)
         self._wake()
 
-    def note_empty(self) -> None:
-        """Record that a call that does not wait has found no job."""
+    def note_empty(self, *, has_added_jobs: bool = False) -> None:
+        """Record that a call that does not wait has found no job. If it has added jobs to another queue, it counts as
+        a job that has ended."""
         with self._slots.lock:
+            self._slots.ended_jobs += has_added_jobs
             self.source.streak = 0
             self.source.empty_after = self._asked_after
             self.source.seen_additions = self._seen_additions

@@ -26,7 +26,7 @@ pytestmark = pytest.mark.pure_python
 EXEMPT = {
     "sends no request": """Client.space Client.expiry_clock Txn.make_serializable Table.partition_key Space.raw_key
         Space.decoded_key Space.decoded_value Space.encoded_value draining low_priority QueueCollector.describe
-        Watch.request_progress Queue.on""",
+        Watch.request_progress Queue.on Queue.new_id""",
     "is a codec or a hook": "Codec Counter Int Json Msgpack Raw Tuple Utf8 Hooks Observer",
     "uses only the local copy": """CachedSpace.clear CachedSpace.copy CachedSpace.items CachedSpace.keys CachedSpace.pop
         CachedSpace.popitem CachedSpace.setdefault CachedSpace.update CachedSpace.values""",

@@ -1,4 +1,4 @@
-"""Finds a job by its id, and waits for its end. `queue_layout` describes the keys.
+"""Adds and finds a job by its id, and waits for its end. `queue_layout` describes the keys.
 
 Two keys are named by the id alone, so a lookup needs no scan. The label names the present ID of a job that waits or
 runs. The outcome describes a job that has ended, or names the ID of a job that has no label of its own.
@@ -13,14 +13,14 @@ from nokv.client.deadline import deadline
 from nokv.client.errors import TimeoutError
 from nokv.proto.ids import Ts, physical_ms
 from nokv.recipes._async.jobs.histories import Histories
-from nokv.recipes._async.jobs.job_writes import cancel_job, read_history
+from nokv.recipes._async.jobs.job_writes import add_job, cancel_job, read_history
 from nokv.recipes._async.retries import Retries, transact
 from nokv.recipes.arguments import checked_id
 from nokv.recipes.attempt_log import JobAttempt
 from nokv.recipes.errors import JobNotFoundError
 from nokv.recipes.jobs.claims import worker_of
 from nokv.recipes.jobs.states import Codecs, Entry, QueuedJob, ended_job, queued_job, state_of
-from nokv.recipes.queue_layout import DELAYED, QueueKeys, decode_label, decode_outcome, suffix_of, time_of
+from nokv.recipes.queue_layout import DELAYED, Due, Label, QueueKeys, decode_label, decode_outcome, suffix_of, time_of
 
 ENDED: Final = "finished", "dead", "cancelled"
 
@@ -51,6 +51,14 @@ async def read_job[V](tx: AsyncTxn, histories: Histories, codecs: Codecs[V], suf
         running = JobAttempt(attempts, worker_of(claim), time_of(physical_ms(Ts(claimed_ts))))
     history = await read_history(tx, histories, job_id, attempts)
     return queued_job(keys, codecs, entry, history, stored[keys.jobs + job_id], running)
+
+
+async def put_by_id(tx: AsyncTxn, histories: Histories, suffix: bytes, value: bytes, due: Due) -> None:
+    """Add a job with this id, unless it exists or has an outcome."""
+    keys = histories.keys
+    # Snapshot isolation suffices, because each transaction that adds the job writes its label.
+    if not await tx.get_many((keys.label_by_suffix(suffix), keys.outcomes + suffix), isolation="snapshot"):
+        await add_job(tx, keys, suffix, value, due, Label("", kept=histories.kept))
 
 
 async def cancel_by_id(tx: AsyncTxn, histories: Histories, suffix: bytes) -> bool:

@@ -121,7 +121,7 @@ ALLOWED: dict[str, frozenset[str]] = {
         }
     ),
     "otel": frozenset({"client"}),
-    "django": frozenset({"client", "recipes"}),
+    "django": frozenset({"client", "proto", "recipes"}),
     "recipes": frozenset({"client", "proto", "runtime.backoff"}),
     "tables": frozenset({"access.rights", "client", "proto"}),
     "node": OUTSIDE | {"router.probation", "storage.crashes", "storage.datadir", "storage.engine"},

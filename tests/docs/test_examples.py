@@ -44,7 +44,8 @@ RUN_BY_PYTEST = {"docs/testing.md": 4, "docs/reference/testing.md": 3}
 NEEDS_CURVE = "docs/operate/access.md"
 HOME = "docs/README.md"
 TUTORIAL = "docs/tutorial/"  # see test_tutorial.py
-PLAIN = [name for name in NAMES if name not in (HOME, NEEDS_CURVE) and not name.startswith(TUTORIAL)]
+DJANGO = "docs/django.md"  # see tests/django/test_guide.py
+PLAIN = [name for name in NAMES if name not in (HOME, NEEDS_CURVE, DJANGO) and not name.startswith(TUTORIAL)]
 PLUGIN = (
     ()
     if any(one.value == "nokv.testing.pytest_plugin" for one in entry_points(group="pytest11"))

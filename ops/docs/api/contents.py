@@ -172,7 +172,7 @@ INDEX_HEAD: Final = """\
 # Python API
 
 These pages describe every public class and function. They are made from the docstrings, so `help(nokv.Client.get)` and
-your editor show the same texts.
+your editor show the same texts. `nokv.django` is described in [its guide](../../django.md).
 """
 
 INDEX_TAIL: Final = """\

@@ -1,0 +1,11 @@
+"""Makes `nokv.django` an application, so that Django finds its commands."""
+
+from django.apps import AppConfig
+
+
+class NokvConfig(AppConfig):
+    """The application has no models, and so needs no migration."""
+
+    name = "nokv.django"
+    label = "nokv"
+    verbose_name = "NoKV"

@@ -1,0 +1,1 @@
+"""The commands that `manage.py` gets from the application `nokv.django`."""

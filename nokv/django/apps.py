@@ -1,5 +1,6 @@
 """Makes `nokv.django` an application, so that Django finds its commands."""
 
+import django.tasks  # noqa: F401 - registers the system check of the back ends
 from django.apps import AppConfig
 
 

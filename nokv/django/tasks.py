@@ -12,7 +12,6 @@ from datetime import UTC, datetime, timedelta, tzinfo
 from functools import lru_cache, partial
 from typing import Any, Final, Self
 
-from django.apps import apps
 from django.conf import settings
 from django.core.checks import CheckMessage, Error
 from django.core.exceptions import ImproperlyConfigured
@@ -96,15 +95,12 @@ class NokvBackend(BaseTaskBackend):
 
     def check(self, **kwargs: Any) -> list[CheckMessage]:
         """Django's system check. It sends no request."""
-        faults = list[str]()
-        if not apps.is_installed("nokv.django"):
-            faults.append('INSTALLED_APPS lacks "nokv.django", which has the command nokv_worker')
         try:
             for name in self.queues:
                 self.queue(name)
         except (ImproperlyConfigured, InvalidTask) as error:
-            faults.append(str(error))
-        return [Error(fault, id="nokv.E001") for fault in faults]
+            return [Error(str(error), id="nokv.E001")]
+        return []
 
     def queue(self, name: str = "default") -> Queue[Call]:
         """The queue behind a name of QUEUES, for example for `stats()`."""

@@ -20,7 +20,10 @@ FURTHER_STEPS = [
     ('python manage.py shell -v 0 -c "from shop.orders import place_order; print(place_order(5))"', "default-..."),
     ("python manage.py nokv_worker --until-idle", "...state=SUCCESSFUL"),
     ("python manage.py check", "...no issues..."),
-    ("sed -i /APPS.+=/d shop/settings.py; python manage.py check", '...INSTALLED_APPS lacks "nokv.django"...'),
+    (
+        """echo 'TASKS["default"]["OPTIONS"] = {"ttl": 0}' >> shop/settings.py; python manage.py check""",
+        "...E001...ttl...",
+    ),
 ]
 
 

@@ -48,7 +48,7 @@ class PlainJson:
     as keys that are numbers."""
 
     def encode(self, value: Any, /) -> bytes:
-        """The JSON text of a value that `normalize_json` has returned."""
+        """The JSON text of a value that `as_json` has returned."""
         return json.dumps(value, separators=(",", ":")).encode()
 
     def decode(self, data: bytes, /) -> Any:
@@ -56,10 +56,19 @@ class PlainJson:
         return json.loads(data)
 
 
+def as_json(name: str, value: Any) -> Any:
+    """A copy of a value in the form in which it comes back from the cluster. Raises TypeError."""
+    try:
+        return json.loads(json.dumps(normalize_json(value)))
+    except (TypeError, ValueError) as error:
+        raise TypeError(f"{name} is not JSON serializable: {error}") from error
+
+
 def call_of(task: Task, args: Any, kwargs: Any) -> Call:
-    """The stored form of a call. It shares no list or dict with the caller. Raises TypeError or ValueError."""
+    """The stored form of a call. It shares no list or dict with the caller. Raises TypeError."""
     run_after = None if task.run_after is None else task.run_after.isoformat()
-    return Call(task=task.module_path, args=normalize_json(args), kwargs=normalize_json(kwargs), run_after=run_after)
+    args, kwargs = as_json("an argument", (args, kwargs))
+    return Call(task=task.module_path, args=args, kwargs=kwargs, run_after=run_after)
 
 
 def import_task(path: str) -> Task:

@@ -12,11 +12,10 @@ from typing import Any, Final
 from django.db import close_old_connections, connections
 from django.tasks import TaskContext, TaskResult
 from django.tasks.signals import task_finished, task_started
-from django.utils.json import normalize_json
 
 from nokv.client._sync.transactions.txn import Txn
 from nokv.client.errors import CodecError, LimitError, PermissionDeniedError, QuotaExceededError
-from nokv.django.results import Call, result_of
+from nokv.django.results import Call, as_json, result_of
 from nokv.django.tasks import NokvBackend
 from nokv.recipes import Job, QueuedJob, work
 
@@ -98,4 +97,5 @@ class TaskRunner:
 def _call(result: TaskResult) -> Any:
     """Call a task, and return its result in the form in which it is stored."""
     context = (TaskContext(task_result=result),) if result.task.takes_context else ()
-    return normalize_json(result.task.call(*context, *result.args, **result.kwargs))
+    returned = result.task.call(*context, *result.args, **result.kwargs)
+    return as_json("the return value", returned)

@@ -71,8 +71,10 @@ def test_a_task_sees_its_context(shop):
     [({1: b"a"}, {"1": "a"}), (2**80, 2**80), (math.inf, math.inf), ("\ud800", "\ud800"), (0, 0)],
     ids=["keys", "long", "infinite", "surrogate", "zero"],
 )
-def test_arguments_and_return_values_are_the_json_of_django(shop, value, stored):
-    assert ended(shop.echo.enqueue(value)).return_value == stored
+def test_arguments_and_return_values_are_the_json_of_django(shop, signals, value, stored):
+    result = shop.echo.enqueue(value)
+    assert result.args == [stored]
+    assert ended(result).return_value == signals[-1][1].return_value == stored
 
 
 def test_priorities_and_run_after_decide_the_order(shop, nokv_clock):

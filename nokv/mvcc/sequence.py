@@ -26,7 +26,7 @@ from nokv.mvcc.conditions import has_no_records
 from nokv.mvcc.key_state import seek_commit, value_at
 from nokv.mvcc.one_phase import one_phase
 from nokv.mvcc.reader import get
-from nokv.mvcc.records import NO_TS
+from nokv.mvcc.records import NO_TS, is_deletion
 from nokv.mvcc.scan import scan
 from nokv.mvcc.scan_index.range_index import RangeIndex
 from nokv.proto.errors import ErrorDetail, KeyIsLocked
@@ -43,10 +43,10 @@ from nokv.proto.kv import (
     SequenceRequest,
     name_at,
 )
-from nokv.proto.lanes import HIGH, LANE_BYTES, LAST, LOW, USUAL, lane_end, rank_of
+from nokv.proto.lanes import HIGH, LANE_BYTES, LAST, LOW, PRIORITY_MAX, USUAL, lane_end, rank_of
 from nokv.proto.region import KEY_BYTES_MAX, prefix_end
 from nokv.storage.engine import ColumnFamily, Engine, Reader
-from nokv.storage.keys import decode_ts, encode_bounds, encode_key
+from nokv.storage.keys import TS_BYTES, decode_key, decode_ts, encode_bounds, encode_key, successor
 
 SEARCHED_ITEMS_MAX: Final = 4096
 """Maximum number of items that a leader checks in a search for free items, at about 10 µs each."""
@@ -82,6 +82,8 @@ def free_names(
         end = min(prefix + last, region_end or prefix + last)
         size = claim.limit + 3
         while start < end:
+            if lane_bytes and (start := _skip_future_lanes(reader, prefix, start, end, ts, future, index)) >= end:
+                break
             if searched >= SEARCHED_ITEMS_MAX:
                 return tuple(names)
             page = unlocked_items(reader, start, end, ts, size, index)
@@ -101,6 +103,29 @@ def free_names(
             searched = searched + (size if is_due else _ITEMS_PER_LANE)
             size = 2 * size if is_due and size < _PAGE else size
     return tuple(names)
+
+
+def _skip_future_lanes(
+    reader: Reader, prefix: bytes, start: bytes, end: bytes, ts: Ts, future: bytes, index: RangeIndex | None
+) -> bytes:
+    """Move `start` past the lanes whose first item is not due. A lane takes one seek, or two if it begins with a run of
+    deleted items, while a scan costs several times as much (ops/bench/scaling/queue_costs.py lanes)."""
+    low, high = encode_bounds(start, end)
+    for _ in range(PRIORITY_MAX):
+        commit = reader.seek(ColumnFamily.WRITE, low)
+        if commit and index is not None and is_deletion(commit[1]):
+            behind = index.skip_up(commit[0][:-TS_BYTES], ts)
+            commit = reader.seek(ColumnFamily.WRITE, min(behind, high)) if behind else commit
+        if commit is None or commit[0] >= high:
+            return end
+
+        key = decode_key(commit[0][:-TS_BYTES])
+        name = key[len(prefix) :]
+        if name[LANE_BYTES:] < future:
+            return key
+        start = max(prefix + lane_end(name), successor(key))
+        low, _high = encode_bounds(start, b"")
+    return start
 
 
 def _searched_names(

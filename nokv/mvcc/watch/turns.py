@@ -90,7 +90,10 @@ def _search_items(
         page = unlocked_items(reader, start, request.end, LATEST, PAGE_SIZES[pages], index, ts)
         start = page.resume
         is_due = True
+        next_lane = b""
         for key, _value in page.pairs:
+            if key < next_lane:
+                continue
             name = key[len(request.start) :]
             due_ts = _due_ts(name)
             if due_ts is None or len(turn.claims + name) > KEY_BYTES_MAX:
@@ -105,7 +108,8 @@ def _search_items(
                 due_ms = min(due_ms, physical_ms(due_ts) + 1)
                 if name >= USUAL:  # the last lane
                     return _without_free_item(request, turn, due_ms)
-                start = max(start, request.start + lane_end(name))
+                next_lane = request.start + lane_end(name)
+                start = max(start, next_lane)
             elif claim.expire_ms:
                 due_ms = min(due_ms, claim.expire_ms)
         if not page.more or start >= request.end:

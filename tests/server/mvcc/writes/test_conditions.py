@@ -1,5 +1,7 @@
 """Conditions of a commit, and requests for sequences."""
 
+import random
+
 import msgspec
 import pytest
 from msgspec.structs import replace
@@ -8,12 +10,15 @@ from nokv.mvcc.conditions import VISITED_MAX
 from nokv.mvcc.evaluate import evaluate
 from nokv.mvcc.limits import LIMITS
 from nokv.mvcc.reader import get
+from nokv.mvcc.scan_index.range_index import index_of
 from nokv.mvcc.sequence import free_names
 from nokv.mvcc.validate import validate
 from nokv.proto import errors, kv
 from nokv.proto.ids import Ts, end_of_step
+from nokv.proto.lanes import lane_for, rank_of
 from nokv.proto.region import FIRST_EPOCH
 from tests.server.mvcc.backends.ask import LONG, Store, delete, lock, ms, one_phase, prewrite, put
+from tests.server.mvcc.backends.counting_engine import CountingEngine
 
 
 def apply(store: Store, request: kv.WriteRequest, at: int) -> object:
@@ -144,6 +149,47 @@ def test_an_item_that_was_taken_since_the_proposal_is_left_out(store: Store) -> 
     late = proposed(store, 30)
     assert claimed(store, 31, replace(CLAIM, limit=1)) == [b"a"]
     assert [item.value for item in apply(store, late, 32).claimed] == [b"b"]
+
+
+def item_names(priority: int, due: int, count: int) -> list[bytes]:
+    return [lane_for(priority) + kv.name_at(ms(due)) + b"%02d" % number for number in range(count)]
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_due_items_are_found_by_rank_among_deleted_and_future_items(store: Store, seed: int) -> None:
+    rng = random.Random(seed)
+    index = index_of(store.engine) if seed % 4 else None
+    deleted, due, future = ([], [], [])
+    for priority in {100, -100, *rng.sample(range(-100, 101), 12)}:
+        deleted += item_names(priority, 12, rng.choice([0, 1, 20])) + item_names(priority, 98, rng.choice([0, 1, 20]))
+        due += item_names(priority, rng.choice([11, 13]), rng.choice([0, 0, 2]))
+        future += item_names(priority, 99, rng.choice([0, 1, 6]))
+    apply(store, one_phase(15, *(put(b"item:" + name) for name in deleted + due + future)), 15)
+    apply(store, one_phase(16, *(delete(b"item:" + name) for name in deleted)), 16)
+    ranked = sorted(due, key=rank_of)
+
+    request = proposed(store, 30, replace(CLAIM, limit=3))
+
+    for at, after in enumerate([b"", *map(rank_of, ranked)]):
+        assert free_names(store.engine, request, after, ms(30), b"", index) == tuple(ranked[at : at + 3])
+
+
+@pytest.mark.parametrize(("finished", "seeks"), [(0, 1), (10, 2)])
+def test_a_lane_without_due_items_costs_a_claim_at_most_two_seeks(finished: int, seeks: int) -> None:
+    store = Store()
+    engine = store.engine = store.leader.engine = CountingEngine()
+    index = index_of(engine)
+    for at, priority in enumerate(range(1, 101), 20):
+        apply(store, one_phase(at, *(put(b"item:" + name) for name in item_names(priority, 9999, 5))), at)
+    for at, priority in enumerate(range(1, 101) if finished else (), 200):
+        apply(store, one_phase(at, *(delete(b"item:" + name) for name in item_names(priority, 12, finished))), at)
+    append(store, 400, b"a")
+    request = proposed(store, 500)
+    free_names(engine, request, b"", ms(500), b"", index)  # completes the index
+    engine.calls.clear()
+
+    assert len(free_names(engine, request, b"", ms(500), b"", index)) == 1
+    assert engine.calls.total() <= 100 * seeks + 20
 
 
 def offered(at: int, *names: bytes) -> kv.SequenceRequest:

@@ -17,7 +17,7 @@ from nokv.client._sync.transactions.txn import Txn
 from nokv.client.key_range import KeyRange, prefix_end
 from nokv.client.lookup import Query
 from nokv.proto.kv import LISTED_ITEMS_MAX, ClaimedItem, SequenceReply
-from nokv.proto.lanes import HIGH, LOW, USUAL, rank_of
+from nokv.proto.lanes import HIGH, LAST, LOW, USUAL, rank_of
 from nokv.recipes._sync.jobs.search import scan_due
 from nokv.recipes._sync.retries import transact
 from nokv.recipes.jobs.claims import (
@@ -106,7 +106,8 @@ class Listing:
 
     def _list_by_priority(self, tx: Txn, size: int) -> list[bytes]:
         prefix = self.keys.jobs
-        pairs = scan_due(tx, prefix, HIGH, size, keys_only=True)
-        if any(pair.key.startswith(prefix + LOW) for pair in pairs):  # their keys come before those of priority 0
-            pairs += scan_due(tx, prefix, USUAL, size, keys_only=True)
-        return sorted({pair.key.removeprefix(prefix) for pair in pairs}, key=rank_of)[:size]
+        ids = list[bytes]()
+        for start, end in ((HIGH, LOW), (USUAL, LAST), (LOW, USUAL)):
+            pairs = scan_due(tx, prefix, start, end, size - len(ids), keys_only=True)
+            ids += [pair.key.removeprefix(prefix) for pair in pairs]
+        return ids

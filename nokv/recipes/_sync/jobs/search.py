@@ -32,23 +32,34 @@ from nokv.recipes.queue_layout import (
 
 
 def scan_due(
-    tx: Txn, prefix: bytes, start: bytes = b"", limit: int | None = None, *, keys_only: bool = False
+    tx: Txn,
+    prefix: bytes,
+    start: bytes = b"",
+    end: bytes = LAST,
+    limit: int | None = None,
+    *,
+    keys_only: bool = False,
 ) -> list[KV]:
-    """The first pairs of a list of IDs, such as the claims, whose jobs are due. They are in the order of their keys."""
+    """The first pairs of a list of IDs, such as the claims, whose jobs are due. They are in the order of their keys,
+    and their IDs lie from `start` to `end`."""
     due = list[KV]()
-    end = prefix + job_id_at(tx.start_ts, LAST)
+    future = job_id_at(tx.start_ts, LAST)
+    end = prefix + min(end, future)
+    size = limit or PAGE
     while limit is None or len(due) < limit:
-        size = PAGE if limit is None or start else limit
         page = [pair for pair in tx.scan(prefix + start, end, limit=size, keys_only=keys_only, page=size)]
         for pair in page:
             name = pair.key.removeprefix(prefix)
-            if prefix + without_lane(name) < end:
+            if name < start:  # in a lane that has no further due job
+                continue
+            if without_lane(name) < future:
                 due.append(pair)
                 start = name + b"\0"
             else:
                 start = lane_end(name)
         if len(page) < size:
             break
+        size = PAGE
     return due[:limit]
 
 

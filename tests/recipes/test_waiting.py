@@ -3,7 +3,7 @@
 import asyncio
 import functools
 from collections import Counter
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 from contextlib import AsyncExitStack, nullcontext, suppress
 from typing import Any, ParamSpec, TypeVar
 
@@ -238,6 +238,49 @@ async def test_an_idle_worker_wakes_when_a_job_is_due() -> None:
         await queue.put(1, delay=3)
         assert (await worker).value == 1
         assert 4 <= now() < 4.2
+
+
+async def requests_of_idle_worker(priorities: Sequence[int], *, delayed: int, boundary: bytes) -> tuple[int, int]:
+    """The requests with which a worker begins to wait, and those of the next ten seconds."""
+    store = Store()
+    store.split(boundary)
+    async with ClusterLikeClient(store) as db:
+        queue = AsyncQueue(db, b"queue:", nokv.Int(), keep=1000)
+        async with db.begin() as tx:
+            for priority in priorities:
+                await queue.put(0, priority=priority, tx=tx)
+                await queue.put_many([0] * delayed, priority=priority, delay=1000, tx=tx)
+        for job in await queue.get_many(len(priorities)):
+            await job.finish()
+        await queue.put(0, delay=1000)
+
+        store.requests.clear()
+        worker = asyncio.create_task(AsyncQueue(db, b"queue:", nokv.Int(), keep=1000).get())
+        await asyncio.sleep(1)
+        at_first = store.requests.total()
+        await asyncio.sleep(10)
+        later = store.requests.total() - at_first
+
+        await queue.put(1, priority=priorities[0])
+        assert (await worker).value == 1
+    return at_first, later
+
+
+@pytest.mark.parametrize("delayed", [0, 2])
+@pytest.mark.parametrize("is_cut", [False, True])
+@virtual
+async def test_an_idle_worker_sends_no_more_requests_with_all_priorities_than_with_one(
+    is_cut: bool, delayed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("nokv.recipes._async.leases.turns.POLL_S", 0.5)
+    count = functools.partial(requests_of_idle_worker, delayed=delayed, boundary=b"queue:job:" if is_cut else b"z")
+
+    first_of_one, later_of_one = await count([0])
+    first_of_all, later_of_all = await count(range(-100, 101))
+
+    assert later_of_all <= later_of_one
+    # In a cut queue, the worker itself must read the delayed jobs of each priority before it waits.
+    assert first_of_all <= first_of_one or (is_cut and delayed)
 
 
 @virtual

@@ -21,6 +21,8 @@ class Blocked(NamedTuple):
     beyond its timeout."""
     is_reserved: bool = False
     """Whether the resource is free, but others wait for it."""
+    repair_s: float = math.inf
+    """Seconds between the calls of `Resource.repair` during the wait."""
 
 
 class Joined(NamedTuple):

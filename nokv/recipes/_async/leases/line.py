@@ -212,9 +212,17 @@ class Waiter[T]:
             await self._join(blocked)
             return
         retry_at = written.since + blocked.retry_s
+        repair_at = written.since + blocked.repair_s
         clock = self._db.expiry_clock()
         async with self._resource.watch(blocked.read_ts) as changes:
             while (left_s := min(self._left_s(), round(retry_at - clock.now(), 4))) > 0:
+                if (pause_s := round(repair_at - clock.now(), 4)) <= 0:
+                    if await self._resource.repair():
+                        return
+                    repair_at = clock.now() + blocked.repair_s
+                    continue
+
+                left_s = min(left_s, pause_s)
                 wait_s = min(left_s, POLL_S) if clock.is_manual else left_s
                 if await self._has_changed(changes, wait_s, self._resource.may_free):
                     return

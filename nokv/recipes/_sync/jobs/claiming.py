@@ -311,7 +311,7 @@ class NextJobs[V]:
         free, blocked = self._search.find(tx, self.limit + (0 if tx.attempt == 1 else CHOICE - 1))
         if not free:
             self.was_empty = True
-            return blocked._replace(retry_s=min(blocked.retry_s, self.sweeper.pause_s_max))
+            return blocked._replace(repair_s=self.sweeper.pause_s_max)
         taken = Taken[V].new(self.keys, is_signed=self.histories.kept is not None)
         for job in self._batch_of(first_by_rank(free, self.limit, SystemRandom())):
             self.has_moved_job |= job.attempts > 0

@@ -215,9 +215,17 @@ class Waiter[T]:
             self._join(blocked)
             return
         retry_at = written.since + blocked.retry_s
+        repair_at = written.since + blocked.repair_s
         clock = self._db.expiry_clock()
         with self._resource.watch(blocked.read_ts) as changes:
             while (left_s := min(self._left_s(), round(retry_at - clock.now(), 4))) > 0:
+                if (pause_s := round(repair_at - clock.now(), 4)) <= 0:
+                    if self._resource.repair():
+                        return
+                    repair_at = clock.now() + blocked.repair_s
+                    continue
+
+                left_s = min(left_s, pause_s)
                 wait_s = min(left_s, POLL_S) if clock.is_manual else left_s
                 if self._has_changed(changes, wait_s, self._resource.may_free):
                     return

@@ -77,11 +77,13 @@ from nokv.recipes.queue_layout import (
     ATTEMPT,
     KEYED,
     SCHEDULED,
+    History,
     Outcome,
     QueueKeys,
     RetryPolicy,
     is_plain,
     kind_of,
+    label_of,
     new_suffix,
     time_of,
 )
@@ -266,7 +268,7 @@ class NextJobs[V]:
                     continue
             to_move.append(job)
         if has_histories:
-            taken.jobs[:] = transact(self.db, self._with_histories, taken.jobs)
+            taken.jobs[:] = self._with_histories(taken.jobs)
         written = Written(since, reply.commit_ts)
         if to_move or len(batch) < len(jobs):
             move = partial(self._move, taken=taken, jobs=to_move, surplus=jobs[len(batch) :])
@@ -275,17 +277,17 @@ class NextJobs[V]:
             written = Written(since, math.inf)
         return (taken, written) if taken.jobs else None
 
-    def _with_histories(
-        self, tx: Txn, jobs: list[Claimed[V] | Undecodable]
-    ) -> list[Claimed[V] | Undecodable]:
-        """Add the keys and first due times to first attempts. This takes one read."""
-        tx.get_many([key for job in jobs for key in self._described_by(job.job_id)])
-        return [
-            replace(job, history=read_history(tx, self.histories, job.job_id, 0))
-            if isinstance(job, Claimed)
-            else job
-            for job in jobs
-        ]
+    def _with_histories(self, jobs: list[Claimed[V] | Undecodable]) -> list[Claimed[V] | Undecodable]:
+        """Add the keys and first due times to first attempts. This takes one read, and no transaction, because the
+        label and the history of a claimed job do not change."""
+        keys = self.keys
+        stored = self.db.get_many([key for job in jobs for key in self._described_by(job.job_id)])
+
+        def history_of(job_id: bytes) -> History:
+            label = label_of(job_id, stored.get(keys.label(job_id)))
+            return self.histories.decoded(stored.get(keys.histories + job_id), job_id, 0, label)
+
+        return [replace(job, history=history_of(job.job_id)) if isinstance(job, Claimed) else job for job in jobs]
 
     def _described_by(self, job_id: bytes) -> tuple[bytes, ...]:
         """The keys of a job's label and history, as far as its ID shows that it may have them."""

@@ -114,10 +114,15 @@ class Histories:
 
     def read(self, tx: Txn, job_id: bytes, attempts: int, label: Label | None) -> History:
         """The history of a job that waits or runs, and has used `attempts`."""
+        stored = None
         for key in self.keys_of(job_id):
             stored = tx.get(key, isolation="snapshot")
-            if stored is not None:
-                return self.completed(decode_history(stored))
+        return self.decoded(stored, job_id, attempts, label)
+
+    def decoded(self, stored: bytes | None, job_id: bytes, attempts: int, label: Label | None) -> History:
+        """Like `read`, but from the value of the history's key."""
+        if stored is not None:
+            return self.completed(decode_history(stored))
         return self.completed(self.keys.implied_history(job_id, attempts, label))
 
     def completed(self, history: History) -> History:

@@ -10,6 +10,7 @@ import pytest
 import nokv
 from nokv.recipes import AsyncQueue, JobNotFoundError, Queue, async_work, work
 from nokv.testing import AsyncMemoryClient, MemoryClient
+from tests.client.fakes.memory_stores import CountingStore
 
 DAY = timedelta(days=1)
 
@@ -32,6 +33,20 @@ def deaths(db):
 
 
 # ---- outcomes --------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("boundary", [b"z", b"q:outcome:"])
+def test_the_lookup_of_an_ended_job_takes_one_request_in_any_region(boundary):
+    store = CountingStore([boundary])
+    with MemoryClient(store) as db:
+        queue = Queue(db, b"q:", nokv.Int(), keep=DAY)
+        job_id = queue.put(1)
+        queue.get().finish(result=2)
+        queue.job(job_id)  # waits for the locks of the commit
+        store.requests.clear()
+
+        assert queue.job(job_id).result == 2
+        assert store.requests.total() == 1
 
 
 def test_an_outcome_has_the_result_and_each_attempt(queue, clock):

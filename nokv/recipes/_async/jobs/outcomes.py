@@ -32,9 +32,12 @@ async def read_job[V](tx: AsyncTxn, histories: Histories, codecs: Codecs[V], suf
         CodecError: the result cannot be decoded.
     """
     keys = histories.keys
-    stored = await tx.get_many((keys.label_by_suffix(suffix), *keys.of_outcome(suffix)))
+    # Many outcomes lie in other regions than the labels, so reading both at once would cost each ended job more.
+    stored = await tx.get_many(keys.of_outcome(suffix))
     if (job := ended_job(keys, codecs, suffix, stored)) is not None:
         return job if job.raw_result is None else replace(job, result=codecs.result.decode(job.raw_result))
+    if keys.outcomes + suffix not in stored:
+        stored = await tx.get_many((keys.label_by_suffix(suffix),))
     job_id = _present_id(keys, suffix, stored)
     if job_id is None:
         return None

@@ -172,6 +172,7 @@ def chaos(rng: Random) -> Iterator[Command]:
             ("index-build", "--records", "50000", "--lookup-ratio", "0", *seed),
             ("long-work", "--records", "40000", "--together", "15000", *seed),
             ("web-apps", *seed),
+            ("django-tasks", "--tasks", "5000", "--seconds", "30", *seed),
             ("recovery-paths",),
             ("access", "--seconds", "12"),
             ("access-cost", "--rounds", "6", "--seconds", "0.5"),

@@ -32,6 +32,7 @@ PROGRAMS: Final = {
     "watches": "watchers get every change once and in order, while regions change and leaders are killed",
     "cached-space": "a CachedSpace equals the store after each of many faults",
     "schedules": "1,000 schedules give one job for each time, while their workers and the leader are killed",
+    "django-tasks": "each of 20,000 tasks of Django ends with one result, while workers and nodes are killed",
     "orders": "the rules of the example order service hold with many processes, while a node is killed",
     "index-build": "an index is added to a large table under writes, and its builder is killed",
     "long-work": "many records change once, in batches and in one transaction, beside traffic and killed leaders",

@@ -1,6 +1,6 @@
 """Programs that measure NoKV on this machine: against other systems, against its other versions, and in special states.
 
-comparison   NoKV against etcd, PostgreSQL and its other versions, in interleaved rounds
+comparison   NoKV against etcd, PostgreSQL, Django's task queues and its other versions, in interleaved rounds
 systems      starts and loads each of these systems
 calls        the calls that the comparisons make
 gateway      the Redis gateway

@@ -10,6 +10,7 @@ BENCHMARKS: Final = {
     "Comparisons": {
         "./run bench --compare postgres": "How do the calls of an application compare with PostgreSQL?",
         "./run bench --compare etcd": "How do puts and gets compare with etcd?",
+        "./run bench --compare django": "How do the tasks of Django compare with django-tasks-db and Celery?",
         "./run bench --compare versions": "Is one checkout or interpreter faster than another?",
         "ops.bench.gateway.compare_redis": "How does the gateway compare with a Redis that syncs every write?",
         "./run bench --publish": "What are the results of the manual for this commit?",

@@ -9,7 +9,7 @@ from ops.cluster_tests.__main__ import PROGRAMS
 ROOT = Path(__file__).parents[2]
 ENTRIES = [entry.split() for questions in BENCHMARKS.values() for entry in questions]
 BEHIND_RUN = {
-    *(f"ops.bench.comparison.compare_{other}" for other in ("etcd", "postgres", "versions")),
+    *(f"ops.bench.comparison.compare_{other}" for other in ("django", "etcd", "postgres", "versions")),
     "ops.bench.published.measure",
     "tests.server.raft.bench",
 }

@@ -339,7 +339,7 @@ def _compare_sizes(load: Callable[[Subject, int], list[bytes]], options: argpars
         for one, count in ((small, FEW_JOBS), (large, options.jobs)):
             # The turns take the first jobs, and the lookups should find only waiting jobs or only outcomes.
             one.ids = [suffix.decode() for suffix in load(one, count)[TURNS * CALLS_PER_TURN :]]
-        time.sleep(options.settle)
+        time.sleep(options.settle)  # the node splits regions and has further background work after a load
         boundaries = [route.region.start for route in large.cluster.routes()[1:]]
         print(f"{FEW_JOBS:,} and {options.jobs:,} jobs; boundaries of the large queue: {boundaries}")
         pairs = compare(small, large)
@@ -399,7 +399,7 @@ def main(arguments: Sequence[str] | None = None) -> bool:
     parser.add_argument("--backlog", type=int, default=20_000, help="cuts: jobs, which must outlast the measurement")
     parser.add_argument("--seconds", type=float, default=3, help="cuts: of each measurement")
     parser.add_argument("--jobs", type=int, default=1_000_000, help="waiting and outcomes: of the large queue")
-    parser.add_argument("--settle", type=float, default=15, help="waiting and outcomes: seconds for splits")
+    parser.add_argument("--settle", type=float, default=60, help="waiting and outcomes: pause after the load")
     options = parser.parse_args(arguments)
     job = os.urandom(options.job_bytes // 2 + 1).hex()
     return not PROGRAMS[options.program](job, options)

@@ -32,6 +32,9 @@ BENCHMARKS: Final = {
         "ops.cluster_tests index-build": "How much does the build of an index disturb writers?",
         "ops.bench.scaling.queue_costs steady": "Does a queue keep its throughput for 30 minutes?",
         "ops.bench.scaling.queue_costs cuts": "What does a job cost with a region boundary inside its queue?",
+        "ops.bench.scaling.queue_costs waiting": "What do a million waiting jobs add to a lookup and a claim?",
+        "ops.bench.scaling.queue_costs outcomes": "What do a million kept outcomes add to a lookup and a claim?",
+        "ops.bench.scaling.queue_costs lanes": "What do delayed jobs in all priorities add to a job?",
         "ops.bench.scaling.queue_costs scrape": "What do the metrics of a queue with a million jobs cost?",
     },
     "Workers, nodes and regions": {

@@ -48,11 +48,10 @@ def unstorable(kind):
 
 
 @task
-def query(*, breaks):
+def query_and_break():
     with connection.cursor() as cursor:
         cursor.execute("SELECT 1")
-    if breaks:
-        connection.connection.close()
+    connection.connection.close()  # as after a restart of the database
 
 
 def plain():

@@ -181,8 +181,9 @@ def test_an_error_of_a_receiver_does_not_change_the_result(shop):
 
 
 def test_a_broken_sql_connection_does_not_reach_the_next_task(shop):
-    shop.query.enqueue(breaks=True)
-    assert ended(shop.query.enqueue(breaks=False)).status == "SUCCESSFUL"
+    results = [shop.query_and_break.enqueue() for _ in range(30)]
+    run_worker("--concurrency", "4")
+    assert {backend.get_result(result.id).status for result in results} == {"SUCCESSFUL"}
 
 
 @pytest.mark.parametrize("path", ["tests.django.shop_tasks.plain", "tests.django.shop_tasks.newer"])

@@ -2,8 +2,6 @@
 
 import asyncio
 import logging
-import subprocess
-import sys
 from contextlib import suppress
 from copy import deepcopy
 from datetime import UTC, datetime, timedelta
@@ -20,7 +18,6 @@ from nokv.recipes import AsyncQueue, AsyncQueueCollector, LeaseLostError, Queue,
 from nokv.testing import AsyncMemoryClient, MemoryClient, MemoryStore
 from tests.client.fakes.full_store import FULL_QUOTA
 from tests.client.fakes.memory_stores import DenyingStore
-from tests.docs.pages import blocks
 from tests.recipes.support import in_virtual_time
 
 HISTORIES = (b"q:intake:moved:", b"q:intake:past:")
@@ -326,38 +323,3 @@ def test_the_collector_for_asyncio_can_be_scraped_from_its_own_loop():
             assert registry.get_sample_value("nokv_queue_up", {"queue": "q:"}) == 0
 
     in_virtual_time(main())
-
-
-DJANGO_PROJECT = """
-import sys, threading, django, nokv, nokv.recipes, nokv.testing
-from django.conf import settings
-from django.core.management import call_command
-from django.db import connection
-from nokv.recipes import Job, Queue
-
-settings.configure(DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": sys.argv[1]}})
-django.setup()
-mails = Queue(nokv.testing.MemoryClient(), b"q:", nokv.Int(), max_attempts=1)
-mails.put_many(range(30))
-
-def send(job):
-    connection.cursor().execute("select 1")
-    connection.connection.close()  # as after a restart of the database
-
-def work(*args, **options):
-    nokv.recipes.work(*args, **options, until_idle=True)
-
-exec(sys.stdin.read())
-call_command(Command())
-print(mails.size(), len(mails.dead()))
-"""
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("closes", [True, False])
-def test_the_django_command_of_the_manual_survives_broken_sql_connections(tmp_path, closes):
-    (text,) = [block.text for block in blocks("docs/jobs.md", "python") if "BaseCommand" in block.text]
-    text = text if closes else text.replace("close_old_connections()", "pass")
-    command = [sys.executable, "-c", DJANGO_PROJECT, tmp_path / "db"]
-    done = subprocess.run(command, input=text, text=True, capture_output=True, check=True)
-    assert (done.stdout == "0 0\n") == closes

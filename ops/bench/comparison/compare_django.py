@@ -34,10 +34,11 @@ from multiprocessing import get_context
 from pathlib import Path
 from typing import Annotated, Final
 
-from msgspec import Meta, Struct, structs
+from msgspec import Meta, Struct, structs, to_builtins
 
 from ops.bench.comparison.rounds import MissingError
-from ops.bench.published.markdown import number, table
+from ops.bench.published.markdown import number
+from ops.bench.published.tables import django_tasks
 from ops.bench.systems import postgres_cluster, task_queues
 from ops.bench.systems.task_queues import Stamp
 from ops.cluster_tests.program import Log, Program, Skipped, execute
@@ -217,17 +218,6 @@ def cells(sample: Sample) -> list[str]:
     return ["" if value is None else number(value) for value in structs.astuple(sample)]
 
 
-def tables(report: Report) -> str:
-    """The medians and the ratios as Markdown."""
-    columns = ("enqueues per second", "finished per second", "median delay, ms", "longest delay, ms")
-    medians = [(title, *cells(sample)) for title, sample in report.medians.items()]
-    texts = [table((f"{report.options.processes} worker processes", *columns), medians)]
-    for own, others in report.ratios.items():
-        rows = [(other, *cells(ratios)[:3]) for other, ratios in others.items()]
-        texts.append(table((f"{own}: ratio to", "enqueues", "finished", "median delay"), rows))
-    return "\n\n".join(texts)
-
-
 def versions() -> str:
     """The versions of the other systems. Raises Skipped if a system is not installed."""
     if shutil.which("redis-server") is None:
@@ -270,7 +260,7 @@ def run(options: Options, *, log: Log) -> Report:
     }
     missed = missed_limits(ratios[threaded.title][database.title])
     report = Report(about, options.rounds, options, samples, medians, ratios, missed)
-    log("\n".join(["", tables(report), "", f"Compared with {about}.", *missed]))
+    log("\n".join(["", django_tasks(to_builtins(report)), *missed]))
     return report
 
 

@@ -150,7 +150,9 @@ def _check_needs(parts: Collection[str], proven_records: int) -> None:
         raise MissingError(f"these parts need root for their control groups: {', '.join(sorted(limited))}")
     if "workers" in parts and find_spec("matplotlib") is None:
         raise MissingError(workers.NO_MATPLOTLIB)
-    if "redis" in parts and not (shutil.which("redis-server") and shutil.which("redis-benchmark")):
+    if ("redis" in parts or "django" in parts) and not (
+        shutil.which("redis-server") and shutil.which("redis-benchmark")
+    ):
         raise MissingError("redis-server or redis-benchmark is missing: install the package redis-server")
     if WITH_POSTGRES.intersection(parts):
         PostgresPeer()

@@ -23,6 +23,7 @@ PARTS: Final = {
     f"'get-8?-1n,insert-8?-1n,update-8c-1n,job-8c-1n' {COMPARISON}",
     "compiled-etcd": f"ops.bench.comparison.compare_etcd --cases 'put-8c-?r,get-8c-?r' --etcd-load python {COMPARISON}",
     "redis": "ops.bench.gateway.compare_redis --json --rounds 3 --seconds 2",
+    "django": "ops.bench.comparison.compare_django",
     "workers": "ops.bench.scaling.workers --json --own-clients --between 2 --between 4 --rounds 3 --seconds 3 "
     "owned-get owned-find owned owned-update global jobs owned-job",
     "schedulers": "ops.bench.scaling.schedulers",
@@ -56,11 +57,11 @@ PROVEN_DISK_BYTES: Final = 500
 """The disk space that the proven size needs for each record, for two nodes, their logs and a backup."""
 SINGLE_ROUND: Final = {"proven-size"}
 """The parts that take too long for several rounds."""
-UNRECORDED: Final[dict[str, set[str]]] = {}
+UNRECORDED: Final[dict[str, set[str]]] = {"0.10": {"django"}}
 """By release, the parts that were added after its run. Their blocks keep their text until the next release's run."""
 WITH_ROOT: Final = {"workers", "schedulers", "replicated", "busy-regions", "changing-nodes"}
 """The parts that limit workers by control groups."""
-WITH_POSTGRES: Final = {"application-1", "application-3", "compiled-postgres", "bulk", "movement-postgres"}
+WITH_POSTGRES: Final = {"application-1", "application-3", "compiled-postgres", "bulk", "movement-postgres", "django"}
 WITH_ORM: Final = {"application-1", "application-3"}
 WITH_ETCD: Final = {"etcd-1", "etcd-8", "compiled-etcd"}
 WITH_COMPILED: Final = {"compiled-postgres", "compiled-etcd"}

@@ -285,6 +285,21 @@ def table_changes(report: Report) -> str:
     return table(("migration", *calls), rows)
 
 
+def django_tasks(report: Report) -> str:
+    """The medians of the task queues, and the ratios of NoKV to each of the others."""
+    columns = {"enqueues_per_s": "enqueues", "finished_per_s": "finished", "delay_p50_ms": "median delay"}
+
+    def cells(sample: dict[str, float | None]) -> list[str]:
+        return ["" if (value := sample[name]) is None else number(value) for name in columns]
+
+    medians = [(title, *cells(sample)) for title, sample in report["medians"].items()]
+    texts = [table(("queue", "enqueues per second", "finished per second", "median delay, ms"), medians)]
+    for own, others in report["ratios"].items():
+        rows = [(other, *cells(ratios)) for other, ratios in others.items()]
+        texts.append(table((f"{own}: ratio to", *columns.values()), rows))
+    return "\n\n".join([*texts, f"Compared with {report['about']}."])
+
+
 def overload(report: Report) -> str:
     """The successes of a burst of calls, as shares of the best rate."""
     rows = [
@@ -310,6 +325,7 @@ BLOCKS: Final[dict[str, Block]] = {
     "crash-one": of_part("crash-one", crashes),
     "zone-loss": of_part("zone-loss", zone_loss, length=""),  # its seconds are the time between two losses
     "redis": of_part("redis", redis, length=" of about {} s"),
+    "django": of_part("django", django_tasks),
     "batch-jobs": of_part("batch-jobs", batch_jobs),
     "bulk": of_part("bulk", bulk),
     "table-changes": of_part("table-changes", table_changes),

@@ -49,7 +49,8 @@ class PlainJson:
 
     def encode(self, value: Any, /) -> bytes:
         """The JSON text of a value that `as_json` has returned."""
-        return json.dumps(value, separators=(",", ":")).encode()
+        text = json.dumps(value, ensure_ascii=False, separators=(",", ":"))
+        return text.encode(errors="backslashreplace")  # a lone surrogate becomes its escape in JSON
 
     def decode(self, data: bytes, /) -> Any:
         """The value of a JSON text."""

@@ -7,6 +7,7 @@
 
 import re
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta, tzinfo
 from functools import lru_cache, partial
@@ -16,7 +17,7 @@ from django.conf import settings
 from django.core.checks import CheckMessage, Error
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connections
-from django.tasks import Task, TaskResult, TaskResultStatus
+from django.tasks import DEFAULT_TASK_QUEUE_NAME, Task, TaskResult, TaskResultStatus
 from django.tasks.backends.base import BaseTaskBackend
 from django.tasks.exceptions import InvalidTask, TaskResultDoesNotExist
 from django.tasks.signals import task_enqueued
@@ -51,14 +52,36 @@ QUEUE_OPTIONS: Final = frozendict(keep=timedelta(days=7), max_attempts=3, backof
 """The arguments of `Queue` that OPTIONS may have, with their defaults."""
 QUEUES_CACHED: Final = 256
 JSON: Final = PlainJson()
+RETRIED: Final = "_nokv_retry_on"
+"""The attribute of a function in which `retry_on` stores its arguments."""
+
+
+def retry_on[F: Callable[..., Any]](*kinds: type[Exception]) -> Callable[[F], F]:
+    """A decorator below `@task`. After these exceptions the task is tried again, up to `max_attempts`.
+
+    It is no argument of `@task`, because other back ends, such as those for tests, would refuse that.
+    """
+    if not kinds or not all(isinstance(kind, type) and issubclass(kind, Exception) for kind in kinds):
+        raise TypeError(f"retry_on takes classes of exceptions, as in @retry_on(OSError), not {kinds!r:.80}")
+
+    def mark(function: F) -> F:
+        if isinstance(function, Task):
+            raise TypeError(f"@retry_on is above @task of {function.module_path}: put it below")
+        setattr(function, RETRIED, kinds)
+        return function
+
+    return mark
+
+
+def retried_errors(task: Task) -> tuple[type[Exception], ...]:
+    """The arguments of a task's `retry_on`."""
+    return getattr(task.func, RETRIED, ())
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NokvTask(Task):
     """What `@task` returns with this back end."""
 
-    retry_on: type[Exception] | tuple[type[Exception], ...] = ()
-    """After these exceptions the task is tried again, up to `max_attempts`. Others let it fail at once."""
     target: Client | Txn | None = field(default=None, compare=False, repr=False)
     """The argument of `on`."""
 
@@ -93,6 +116,11 @@ class NokvBackend(BaseTaskBackend):
         self._queue_options = {**QUEUE_OPTIONS, **self.options}
         self._prefix = self._queue_options.pop("prefix", f"django:tasks:{alias}:")
 
+    @property
+    def keep_s(self) -> float:
+        """The seconds for which a result is kept."""
+        return checked_delay("keep", self._queue_options["keep"])
+
     def check(self, **kwargs: Any) -> list[CheckMessage]:
         """Django's system check. It sends no request."""
         try:
@@ -114,10 +142,6 @@ class NokvBackend(BaseTaskBackend):
         """Django calls this for each new or changed task. Raises InvalidTask."""
         super().validate_task(task)
         self._check_queue_name(task.queue_name)
-        retry_on = getattr(task, "retry_on", ())
-        for kind in retry_on if isinstance(retry_on, tuple) else (retry_on,):
-            if not isinstance(kind, type) or not issubclass(kind, Exception):
-                raise InvalidTask(f"retry_on must be a class of exceptions or a tuple of them, not {retry_on!r:.80}")
 
     def _check_queue_name(self, name: str) -> None:
         if self.queues and name not in self.queues:
@@ -177,10 +201,9 @@ class NokvBackend(BaseTaskBackend):
 
         if target is None:
             refuse_in_transaction(db, "task")
-        open_databases = [one for one in connections.all(initialized_only=True) if one.in_atomic_block]
-        if target is None and open_databases:
-            _check_limits(db, call, at)
-            _after_commits(open_databases, add_and_announce)
+            if _open_databases():
+                _check_limits(db, call, at)
+            _after_commits(add_and_announce)
         else:
             add_and_announce()
         return result
@@ -204,12 +227,21 @@ class NokvBackend(BaseTaskBackend):
         if task.priority or task.run_after is not None:
             raise InvalidTask("a schedule has neither a priority nor run_after: pass task.using(priority=0)")
         call = self._checked_call(task, args, kwargs)
-        queue = self.queue(task.queue_name)
-        queue.schedule(name or task.module_path, call, cron=cron, zone=zone or settings.TIME_ZONE)
+        name = name or task.module_path
 
-    def unschedule(self, task: Task, *, name: str | None = None) -> bool:
-        """Remove a schedule, and return whether it existed."""
-        return self.queue(task.queue_name).unschedule(name or task.module_path)
+        def store(tx: Txn) -> None:
+            for other in self.queues - {task.queue_name}:  # the task may have moved
+                self.queue(other).unschedule(name, tx=tx)
+            self.queue(task.queue_name).schedule(name, call, cron=cron, zone=zone or settings.TIME_ZONE, tx=tx)
+
+        shared_client().run(store)
+
+    def unschedule(self, name: str | Task) -> bool:
+        """Remove the schedule with this name, or that of a task without a name. Returns whether it existed."""
+        queue_names = self.queues or {DEFAULT_TASK_QUEUE_NAME if isinstance(name, str) else name.queue_name}
+        text = name if isinstance(name, str) else name.module_path
+        removed = [self.queue(queue_name).unschedule(text) for queue_name in queue_names]
+        return any(removed)
 
     # ---- results ----------------------------------------------------------------------------------------------------
 
@@ -239,13 +271,12 @@ class NokvBackend(BaseTaskBackend):
         except JobNotFoundError as error:
             raise TaskResultDoesNotExist(result_id) from error
 
-    def cancel(self, result_id: str) -> bool:
-        """Remove a task that waits, and return whether it did. The task has then failed with `CancelledError`."""
-        try:
+    def cancel(self, result_id: str) -> None:
+        """Remove a task if it waits. It has then failed with `CancelledError`. Like `enqueue`, this happens after the
+        commit of `atomic()`."""
+        with suppress(TaskResultDoesNotExist):
             queue_name, job_id = self._locate(result_id)
-        except TaskResultDoesNotExist:
-            return False
-        return self.queue(queue_name).cancel(id=job_id)
+            _after_commits(partial(self.queue(queue_name).cancel, id=job_id))
 
     def _locate(self, result_id: str) -> tuple[str, str]:
         queue_name, job_id = split_result_id(str(result_id))
@@ -274,14 +305,21 @@ def _check_limits(db: Client, call: Call, at: datetime | None) -> None:
         raise LimitError("value_bytes_max", db.limits.value_bytes_max, size)
 
 
-def _after_commits(databases: list[Any], action: Callable[[], None]) -> None:
-    """Call `action` when the open transactions of all these SQL connections have committed."""
-    waiting = set(databases)
+def _open_databases() -> set[Any]:
+    """The SQL connections of this thread that are inside `atomic()`."""
+    return {database for database in connections.all(initialized_only=True) if database.in_atomic_block}
+
+
+def _after_commits(action: Callable[[], object]) -> None:
+    """Call `action` when all open SQL transactions have committed, or now if there are none."""
+    waiting = _open_databases()
+    if not waiting:
+        action()
 
     def note_commit(database: Any) -> None:
         waiting.remove(database)
         if not waiting:
             action()
 
-    for database in databases:
+    for database in waiting:
         database.on_commit(partial(note_commit, database))

@@ -5,6 +5,8 @@ import sys
 from django.db import connection
 from django.tasks import task
 
+from nokv.django.tasks import retry_on
+
 calls = []
 
 
@@ -34,7 +36,8 @@ def leave():
     sys.exit(1)
 
 
-@task(takes_context=True, retry_on=OSError)
+@task(takes_context=True)
+@retry_on(KeyError, OSError)
 def flaky(context, failures):
     if context.attempt <= failures:
         raise ConnectionError(f"attempt {context.attempt}")
@@ -52,6 +55,19 @@ def query_and_break():
     with connection.cursor() as cursor:
         cursor.execute("SELECT 1")
     connection.connection.close()  # as after a restart of the database
+
+
+@task
+def connect():
+    connection.ensure_connection()
+    calls.append((connection.connection, connection.health_check_enabled))
+
+
+@task
+def wait_for_test():
+    stop, go_on = calls
+    stop.set()
+    go_on.wait()
 
 
 def plain():

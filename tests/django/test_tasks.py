@@ -3,6 +3,8 @@
 import asyncio
 import io
 import math
+import sqlite3
+import threading
 from concurrent.futures import CancelledError
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
@@ -10,17 +12,19 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import CommandError, call_command
-from django.db import transaction
+from django.db import connections, transaction
 from django.tasks import default_task_backend as backend
-from django.tasks import task
 from django.tasks.exceptions import InvalidTask, TaskResultDoesNotExist
 from django.tasks.signals import task_finished, task_started
 from django.test import override_settings
 
 import nokv
 from nokv.django.management.commands.nokv_worker import Command
+from nokv.django.tasks import retry_on
+from nokv.django.worker import TaskWorker
 from nokv.recipes import LeaseLostError
 from tests.django.conftest import BACKEND
+from tests.processes.waiting import wait_until
 
 pytestmark = pytest.mark.usefixtures("shop")
 
@@ -75,6 +79,10 @@ def test_arguments_and_return_values_are_the_json_of_django(shop, signals, value
     result = shop.echo.enqueue(value)
     assert result.args == [stored]
     assert ended(result).return_value == signals[-1][1].return_value == stored
+
+
+def test_text_counts_towards_the_limit_with_its_size_in_utf_8(shop):
+    assert ended(shop.echo.enqueue("ü" * 400_000)).status == "SUCCESSFUL"
 
 
 def test_priorities_and_run_after_decide_the_order(shop, nokv_clock):
@@ -186,12 +194,43 @@ def test_a_broken_sql_connection_does_not_reach_the_next_task(shop):
     assert {backend.get_result(result.id).status for result in results} == {"SUCCESSFUL"}
 
 
+def test_persistent_sql_connections_are_tested_before_use_and_closed_at_the_end(shop):
+    connections.settings["default"]["CONN_MAX_AGE"] = None
+    ended(shop.connect.enqueue())
+
+    ((connection, is_tested),) = shop.calls
+    assert is_tested
+    with pytest.raises(sqlite3.ProgrammingError, match="closed"):
+        connection.execute("SELECT 1")
+
+
 @pytest.mark.parametrize("path", ["tests.django.shop_tasks.plain", "tests.django.shop_tasks.newer"])
-def test_a_worker_calls_only_tasks_and_leaves_unknown_ones_for_a_retry(shop, path):
-    job_id = backend.queue().put({"task": path, "args": [], "kwargs": {}, "run_after": None})
-    run_worker()
-    job = backend.queue().job(job_id)
-    assert (job.state, job.log[0].error_class, shop.calls) == ("retrying", "builtins.ImportError", [])
+def test_a_worker_calls_only_tasks_and_leaves_unknown_ones_to_others_until_keep_is_over(shop, nokv_clock, path):
+    with with_options(max_attempts=1, keep=3600):
+        job_id = backend.queue().put({"task": path, "args": [], "kwargs": {}, "run_after": None})
+        for _ in range(6):
+            assert "cannot import its task" in run_worker("--queue", "default")
+            assert (backend.queue().job(job_id).state, backend.queue().job(job_id).attempts) == ("delayed", 0)
+            nokv_clock.advance(601)
+        run_worker("--queue", "default")
+        job = backend.queue().job(job_id)
+    assert (job.state, job.log[0].error_class, shop.calls) == ("dead", "builtins.ImportError", [])
+
+
+@pytest.mark.parametrize(("max_attempts", "status"), [(1, "FAILED"), (2, "READY")])
+def test_a_task_that_outlasts_the_grace_period_has_failed_without_a_crash(shop, signals, max_attempts, status):
+    stop, go_on = shop.calls[:] = threading.Event(), threading.Event()
+    with with_options(max_attempts=max_attempts):
+        result = shop.wait_for_test.enqueue()
+        worker = TaskWorker(backend, ["default"])
+        worker.run(stop=stop, grace=0, until_idle=True)
+        result.refresh()
+
+        assert (result.status, result.errors[0].exception_class) == (status, InterruptedError)
+        assert [name for name, _ in signals].count("finished") == (status == "FAILED")
+        go_on.set()
+        wait_until(lambda: not worker.has_running_tasks, "the end of the task")
+        assert backend.get_result(result.id) == result
 
 
 # ---- transactions ----------------------------------------------------------------------------------------------------
@@ -219,6 +258,17 @@ def test_a_rollback_of_any_open_sql_transaction_drops_the_task(shop, outer, inne
         assert backend.queue().size() == 0
     run_worker()
     assert shop.calls == ["committed"]
+
+
+def test_a_cancellation_follows_the_sql_transaction(shop):
+    earlier = shop.echo.enqueue("earlier")
+    with suppress(KeyError), transaction.atomic():
+        backend.cancel(earlier.id)
+        raise KeyError
+    with transaction.atomic():
+        backend.cancel(shop.echo.enqueue("cancelled").id)
+    run_worker()
+    assert shop.calls == ["earlier"]
 
 
 def test_invalid_tasks_are_refused_before_the_sql_commit(shop):
@@ -265,7 +315,7 @@ def test_a_result_expires_after_keep(shop, nokv_clock):
 def test_any_other_text_names_no_result(result_id):
     with pytest.raises(TaskResultDoesNotExist):
         backend.get_result(result_id)
-    assert not backend.cancel(result_id)
+    backend.cancel(result_id)
 
 
 def test_a_cancelled_task_has_failed_and_never_runs(shop):
@@ -273,7 +323,7 @@ def test_a_cancelled_task_has_failed_and_never_runs(shop):
     with pytest.raises(TimeoutError):
         backend.wait(result.id, timeout=0)
 
-    assert backend.cancel(result.id)
+    backend.cancel(result.id)
 
     run_worker()
     waited = backend.wait(result.id)
@@ -289,6 +339,13 @@ def test_a_schedule_enqueues_its_task_until_it_is_removed(shop, signals, nokv_cl
     assert (result.return_value, result.enqueued_at.minute) == ("digest", 0)
     assert backend.unschedule(shop.echo)
     assert backend.queue().schedules() == []
+
+
+def test_a_schedule_follows_its_task_to_another_queue(shop):
+    backend.schedule(shop.echo, cron="@hourly")
+    backend.schedule(shop.echo.using(queue_name="bulk-mail"), cron="@hourly")
+    assert [len(backend.queue(name).schedules()) for name in ("default", "bulk-mail")] == [0, 1]
+    assert [backend.unschedule("tests.django.shop_tasks.echo") for _ in range(2)] == [True, False]
 
 
 def test_a_worker_serves_only_the_named_queues(shop):
@@ -326,5 +383,7 @@ def test_invalid_settings_name_the_option(options):
 
 
 def test_retry_on_takes_only_classes_of_exceptions(shop):
-    with pytest.raises(InvalidTask, match="retry_on"):
-        task(retry_on=[OSError])(shop.plain)
+    with pytest.raises(TypeError, match="classes of exceptions"):
+        retry_on(shop.plain)
+    with pytest.raises(TypeError, match="put it below"):
+        retry_on(OSError)(shop.echo)

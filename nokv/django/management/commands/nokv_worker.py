@@ -1,6 +1,8 @@
 """The command `manage.py nokv_worker`."""
 
 import logging
+import os
+import sys
 from argparse import ArgumentParser
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -13,13 +15,14 @@ from django.tasks.exceptions import InvalidTask
 
 from nokv.client.errors import NokvError
 from nokv.django.tasks import NokvBackend
-from nokv.django.worker import run_tasks
+from nokv.django.worker import TaskWorker
 
 
 class Command(BaseCommand):
-    """Parses the options for `run_tasks`."""
+    """Parses the options for a `TaskWorker`."""
 
     help = "Runs the tasks that are stored in NoKV, until SIGTERM or Ctrl+C."
+    _worker: TaskWorker | None = None
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         """Declare the options."""
@@ -30,6 +33,14 @@ class Command(BaseCommand):
         option("--until-idle", action="store_true", help="Return as soon as no task is due or runs here.")
         option("--backend", default=DEFAULT_TASK_BACKEND_ALIAS, metavar="ALIAS", help="The entry of TASKS.")
 
+    def run_from_argv(self, argv: list[str]) -> None:
+        """Run the command, and end the process if tasks have outlasted the grace period."""
+        super().run_from_argv(argv)
+        if self._worker is not None and self._worker.has_running_tasks:
+            logging.shutdown()
+            sys.stdout.flush()
+            os._exit(0)  # an ordinary exit would wait for the threads of executors, in which `async def` tasks run
+
     def handle(self, **options: Any) -> None:
         """Run the worker."""
         backend = _backend_of(options["backend"])
@@ -38,13 +49,14 @@ class Command(BaseCommand):
         if not names:
             raise CommandError(f"QUEUES of TASKS[{backend.alias!r}] is empty: name the queues with --queue")
 
-        if options["verbosity"]:
-            self.stdout.write(f"Running tasks of {', '.join(names)}, {options['concurrency']} at a time")
-            self.stdout.flush()
         arguments = {name: options[name] for name in ("concurrency", "grace", "until_idle")}
         try:
+            self._worker = TaskWorker(backend, names)
+            if options["verbosity"]:
+                self.stdout.write(f"Running tasks of {', '.join(names)}, {options['concurrency']} at a time")
+                self.stdout.flush()
             with self._printed_log(options["verbosity"]), suppress(KeyboardInterrupt):
-                run_tasks(backend, names, **arguments)
+                self._worker.run(**arguments)
         except (InvalidTask, NokvError) as error:
             raise CommandError(error) from error
 

@@ -106,9 +106,10 @@ def result_of(job: Job[Call] | QueuedJob[Call], backend: str, queue_name: str) -
     if call is None:
         raise ImportError(f"the job {job.id} of the queue {queue_name!r} has no task: its value is not JSON")
     run_after = None if call["run_after"] is None else datetime.fromisoformat(call["run_after"])
-    task = import_task(call["task"]).using(
-        priority=job.priority, queue_name=queue_name, run_after=run_after, backend=backend
-    )
+    task = import_task(call["task"])
+    settings_of_job = {"priority": job.priority, "queue_name": queue_name, "run_after": run_after, "backend": backend}
+    if any(getattr(task, name) != value for name, value in settings_of_job.items()):  # `using` validates the task again
+        task = task.using(**settings_of_job)
 
     log = job.log
     if isinstance(job, QueuedJob):

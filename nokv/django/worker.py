@@ -28,7 +28,7 @@ UNSTORABLE: Final = CodecError, LimitError, PermissionDeniedError, QuotaExceeded
 """The errors with which a job dies because its result cannot be stored."""
 UNKNOWN_PAUSE_MIN: Final = timedelta(seconds=1)
 UNKNOWN_PAUSE_MAX: Final = timedelta(minutes=10)
-"""A task that this process cannot import is postponed by its age, within these bounds."""
+"""A task that this process cannot import is postponed by a tenth of its age, within these bounds."""
 GIVE_UP_S: Final = 3.0
 """How long a stopping worker tries to end the attempts that outlast the grace period. Their claims expire anyway."""
 
@@ -109,7 +109,7 @@ class TaskWorker:
         if age.total_seconds() > self._backend.keep_s:
             return False
         log.warning("the job %s waits for another worker, because this one cannot import its task: %r", job.id, error)
-        job.postpone(min(max(age, UNKNOWN_PAUSE_MIN), UNKNOWN_PAUSE_MAX))
+        job.postpone(min(max(age / 10, UNKNOWN_PAUSE_MIN), UNKNOWN_PAUSE_MAX))
         return True
 
     def _attempt(self, job: Job[Call], result: TaskResult) -> None:

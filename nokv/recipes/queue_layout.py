@@ -13,7 +13,7 @@ nokv.proto.library_keys must recognise each key that has a value.
     claim:ID:...         never has a value. It is such a receipt in a queue that lies in several regions
     intake:label:SUFFIX  the `Label` of a job with a key or a kept outcome. SUFFIX is the end of its ID
     intake:label:ffHASH  the `Label` of a schedule, which names its next job
-    intake:when:ID       empty. These keys list the labels in the order of their jobs, except for jobs in lanes
+    intake:when:ID       empty. These keys list the labels in the order of their jobs, see `of_label`
     intake:moved:ID      the `History` of a job that has moved
     intake:past:ID       the `History` of a dead job, unless its ID tells the same
     on-dead:...          the queue of notices for the hook of dead jobs (`deaths`), and the empty key `installed`
@@ -169,8 +169,11 @@ class QueueKeys:
             return History(None if was_moved else due_ms(job_id))
         return History(None if was_moved or label.was_taken else due_ms(job_id), label.name or None, kept=label.kept)
 
-    def of_label(self, job_id: bytes) -> tuple[bytes, bytes]:
-        """Both keys that a label needs."""
+    def of_label(self, job_id: bytes) -> tuple[bytes, ...]:
+        """The key of a label, and its entry in the list. Only sweeps need that list, so jobs in lanes and jobs without
+        a key have no entry."""
+        if job_id < USUAL or len(job_id) > TS_DIGITS + SUFFIX_DIGITS:  # NO_KEY makes a suffix longer
+            return (self.label(job_id),)
         return self.label(job_id), self.label_times + job_id
 
     def of_job(self, job_id: bytes) -> tuple[bytes, ...]:

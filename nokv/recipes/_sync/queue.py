@@ -276,8 +276,8 @@ class Queue[V](Iterator[Job[V]]):
         """Add all these jobs or none, in their order, and return their ids. See `put`.
 
         Raises:
-            LimitError: the jobs exceed the limits of one request (10,000 keys). A delay adds one key to each job,
-                and `keep` two.
+            LimitError: the jobs exceed the limits of one request (10,000 keys). A delay and `keep` each add one key
+                to each job.
         """
         if type(values) is not tuple and isinstance(values, str | bytes | Mapping):
             raise TypeError(f"pass a list of jobs, not {values!r:.80}; put() adds one job")
@@ -285,7 +285,7 @@ class Queue[V](Iterator[Job[V]]):
         due = checked_due(delay, at, priority)
         label = None if self._kept is None else Label("", kept=self._kept)
         kind = b"" if label is None else NO_KEY
-        keys_per_job = 1 + (due.delay_s > 0 or due.at_ms > 0) + 2 * (label is not None)
+        keys_per_job = 1 + (due.delay_s > 0 or due.at_ms > 0) + (label is not None)
         jobs = [
             (kind + new_suffix(), data if type(data) is bytes else frozen(data))
             for data in map(self._codec.encode, values)

@@ -79,8 +79,9 @@ async def add_job(
     else:
         if label.kept is not None and not is_moved:
             label = replace(label, kept=replace(label.kept, put_at=time_of(now_ms(tx))))
-        pairs = {keys.jobs + job_id: value, keys.label(job_id): encode_label(replace(label, job_id=job_id))}
-        await tx.write_many(pairs if due.lane else pairs | {keys.label_times + job_id: b""})
+        label_key, *entries = keys.of_label(job_id)
+        pairs = {keys.jobs + job_id: value, label_key: encode_label(replace(label, job_id=job_id))}
+        await tx.write_many(pairs | dict.fromkeys(entries, b""))
     if has_time:
         await tx.put_until(keys.claims + job_id, DELAYED, due.at_ms)
     elif due.delay_s:

@@ -6,8 +6,8 @@ label of the first waiting job. A sweep therefore ends at that job. The periods 
 No job is lost or repeated if a sweep comes late.
 
 Older workers also leave histories behind, which are listed in the same order. Their keys lie just before the list of
-the labels, so one read shows that all three lists are empty. Sweeps leave out the jobs in lanes: these have no
-schedules, and workers that know lanes leave nothing behind.
+the labels, so one read shows that all three lists are empty. Sweeps leave out the jobs in lanes and those without
+a key: these have no schedules, and workers that know them leave nothing behind.
 """
 
 import math
@@ -214,7 +214,7 @@ class Sweeper:
             taken_ms = await self._overdue_claim_ms(tx, label) if is_claimed else due_ms(job_id)
             return taken_ms is not None and await continue_schedule(tx, keys, label, taken_ms)
         elif not is_claimed:
-            await tx.delete_many(keys.of_label(job_id))
+            await tx.delete_many((keys.label(job_id), keys.label_times + job_id))
         return False
 
     async def _overdue_claim_ms(self, tx: AsyncTxn, schedule: Label) -> int | None:

@@ -112,11 +112,8 @@ def result_of(job: Job[Call] | QueuedJob[Call], backend: str, queue_name: str) -
         task = task.using(**settings_of_job)
 
     log = job.log
-    if isinstance(job, QueuedJob):
-        state, ended = job.state, job.ended
-    else:
-        ended = log[-1].ended
-        state = "running" if ended is None else "finished"
+    own_state = "running" if job.ended is None else "finished"
+    state = job.state if isinstance(job, QueuedJob) else own_state
     starts = [local_time(attempt.started) for attempt in log if attempt.started is not None]
     errors = [_error_of(attempt) for attempt in log if attempt.error is not None]
     forgotten_attempts = log[0].number - 1 if log else 0
@@ -128,7 +125,7 @@ def result_of(job: Job[Call] | QueuedJob[Call], backend: str, queue_name: str) -
         enqueued_at=local_time(job.put_at or job.due),  # the job of a schedule has no `put_at`
         started_at=starts[0] if starts else None,
         last_attempted_at=starts[-1] if starts else None,
-        finished_at=local_time(ended),
+        finished_at=local_time(job.ended),
         args=call["args"],
         kwargs=call["kwargs"],
         backend=backend,

@@ -131,7 +131,7 @@ class TaskWorker:
         except UNSTORABLE:
             self._announce_stored(job)
             raise
-        if job.log[-1].ended is None:  # the claim or the reply to the commit was lost
+        if job.ended is None:  # the claim or the reply to the commit was lost
             self._announce_stored(job)
         else:
             self._announce(job, self._names[job.queue])
@@ -143,8 +143,7 @@ class TaskWorker:
 
         def announce() -> None:
             try:
-                outcome = self._backend.queue(queue_name).job(job.id)  # unlike the dead job, it has the time of the end
-                self._announce(outcome or job, queue_name)
+                self._announce(job, queue_name)
             finally:
                 connections.close_all()
 

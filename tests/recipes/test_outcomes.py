@@ -1,6 +1,7 @@
 """A queue with `keep` stores how each job has ended, and a hook gets each dead job once."""
 
 import asyncio
+import math
 import threading
 from contextlib import suppress
 from datetime import timedelta
@@ -149,12 +150,49 @@ def test_put_takes_only_an_id_from_new_id(queue):
             queue.put(1, **arguments)
 
 
-def test_the_end_of_a_block_stores_the_result_and_completes_the_log(queue):
+def test_the_end_of_a_block_stores_the_result_and_tells_its_time(queue):
     job_id = queue.put(1)
     with queue.get() as job:
         job.result = "done"
-        assert job.log[-1].ended is None
-    assert (queue.job(job_id).result, queue.job(job_id).log) == ("done", job.log)
+        job.log = "an attribute of the program"
+        assert job.ended is None
+    assert (queue.job(job_id).result, queue.job(job_id).ended) == ("done", job.ended)
+
+
+def test_the_result_of_a_transaction_that_has_rolled_back_is_forgotten(db, queue):
+    job_id = queue.put(1)
+    with queue.get() as job:
+        with suppress(KeyError), db.begin() as tx:
+            job.finish(tx, result="booked")
+            raise KeyError
+        db.run(job.finish)
+    assert (queue.job(job_id).state, queue.job(job_id).result) == ("finished", None)
+
+
+@pytest.mark.parametrize("result", [{"v": math.nan}, [b"x"], {1: "a", "1": "b"}])
+def test_a_result_that_json_would_change_is_refused(queue, result):
+    job_id = queue.put(1)
+    work(queue, lambda job: result, until_idle=True)
+    assert queue.job(job_id).state == "dead"
+
+
+@pytest.mark.parametrize("state", [None, "running", "delayed", "retrying"])
+def test_pages_have_each_job_once(queue, state):
+    for priority in (5, 0, -5):
+        queue.put_many(range(6), priority=priority)
+    for number, job in enumerate(queue.get_many(18)):
+        if number % 2:
+            with suppress(OSError), job:
+                fail(job)
+        else:
+            job._lease.stop()
+
+    jobs = queue.jobs(state, 1)
+    for _ in range(20):
+        jobs += queue.jobs(state, 1, after=jobs[-1].position)
+
+    assert jobs == queue.jobs(state)
+    assert len(jobs) == (9 if state else 18)
 
 
 def test_the_jobs_of_a_schedule_have_outcomes(queue, clock):
@@ -216,6 +254,14 @@ def test_until_idle_runs_the_hook_for_a_job_that_dies_in_the_last_claim(db, cloc
     work(queue, fail, until_idle=True, on_dead=count_death)
 
     assert deaths(db) == {1: 1}
+
+
+def test_the_hook_sees_when_a_kept_job_has_died(db):
+    queue = Queue(db, b"q:", nokv.Int(), max_attempts=1, keep=DAY)
+    job_id = queue.put(1)
+    seen = []
+    work(queue, fail, until_idle=True, on_dead=lambda tx, job: seen.append(job.ended))
+    assert seen == [queue.job(job_id).ended]
 
 
 def test_the_hook_can_write_after_the_timeout_of_the_job(db):
@@ -324,3 +370,19 @@ def test_until_idle_asks_an_empty_queue_again_only_after_it_has_got_a_job():
         return claims.count
 
     assert calls(10) < calls(1) + 10 * 2 * 6
+
+
+@pytest.mark.parametrize("order", ["priority", "turns"])
+def test_until_idle_asks_an_empty_queue_again_when_its_next_job_is_due(db, clock, order):
+    urgent, low = (Queue(db, prefix, nokv.Int()) for prefix in (b"urgent:", b"low:"))
+    urgent.put(99, delay=25)
+    low.put_many(range(5))
+    done = []
+
+    def handle(job):
+        done.append(job.value)
+        clock.advance(10)
+
+    work([urgent, low], handle, order=order, until_idle=True)
+
+    assert done == [0, 1, 2, 99, 3, 4]

@@ -95,14 +95,17 @@ class Conversions:
 
     @cached_property
     def has_untyped_parts(self) -> bool:
-        """Whether the type has `Any`, or a container without a type for its elements, at any depth."""
+        """Whether the type has `Any`, `object`, or a container without a type for its elements, at any depth."""
         return self._declares(inspect.AnyType)
 
     def _declares(self, wanted: type[inspect.Type]) -> bool:
         seen = set[int]()
         waiting = list[object]([self._type])
         while waiting:
-            if isinstance(one := waiting.pop(), wanted):
+            one = waiting.pop()
+            if isinstance(one, inspect.CustomType) and one.cls is object:
+                one = inspect.AnyType()
+            if isinstance(one, wanted):
                 return True
             if isinstance(one, inspect.Type | inspect.Field | tuple) and id(one) not in seen:
                 seen.add(id(one))

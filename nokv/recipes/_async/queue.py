@@ -214,7 +214,7 @@ class AsyncQueue[V](AsyncIterator[AsyncJob[V]]):
             key: a name for `cancel`. If a job with this key waits and was never taken, that job stays, and this call
                 returns its id. A worker gets that job only after `tx` has committed, or else `tx` has a conflict.
             replace: remove that waiting job instead, and add the new one.
-            id: an id from `new_id`. Nothing is added if the queue knows this id, so the call can be repeated.
+            id: an id from `new_id`. Nothing is added if `job` finds this id, so the call can be repeated.
 
         Raises:
             CodecError, TypeError: the codec does not support the value.
@@ -584,6 +584,10 @@ class AsyncQueue[V](AsyncIterator[AsyncJob[V]]):
             self._hints.may_write_tickets = True
             raise
 
+    def _may_have_job(self, additions: int) -> bool:
+        """Whether a queue that was empty at this count of additions may have a job now. This sends no request."""
+        return self._additions.count != additions or self._db.expiry_clock().now() >= self._hints.free_at
+
     async def _get(
         self, limit: int, timeout: Duration | None, *, raises_if_lost: bool, gate: Gate | None = None
     ) -> AsyncJobs[V]:
@@ -716,7 +720,7 @@ class AsyncQueue[V](AsyncIterator[AsyncJob[V]]):
         raw = await tx.get(prefix + job_id)
         if raw is None and not isinstance(job, DeadJob):
             async for key, _ in tx.scan(prefix=prefix, keys_only=True, isolation="snapshot"):
-                if key[len(prefix) + TS_DIGITS :] == suffix:
+                if suffix_of(key.removeprefix(prefix)) == suffix:
                     job_id = key.removeprefix(prefix)
                     raw = await tx.get(key)
                     break

@@ -119,6 +119,8 @@ class Job[V]:
         """How often the job was taken, from 1."""
         self.result: object = None
         """The result that the end of the job's block stores, if the job's outcome is kept."""
+        self.ended: datetime | None = None
+        """When the end of the job's block or `finish()` without a transaction has stored the outcome, in UTC."""
 
         # Volatile
         self._is_finished = False
@@ -128,8 +130,8 @@ class Job[V]:
         self._postponement: Postponement | None = None
         self._failure: str | None = None
         """The error of the last call of `fail`, which may have failed itself."""
-        self._finished_attempt: JobAttempt | None = None
-        """This attempt in the last outcome that was prepared."""
+        self._given_result: object = None
+        """The argument of the last call of `finish`, which may have failed."""
         self._is_fatal = False
         """Whether `_failure` says that the result cannot be stored. A retry would only repeat the job's work."""
         self._entered_pid = 0
@@ -166,16 +168,13 @@ class Job[V]:
         """The priority that `put` has given the job."""
         return priority_of(self._id)
 
-    @property
+    @cached_property
     def log(self) -> tuple[JobAttempt, ...]:
-        """The last attempts including this one, if the job's outcome is kept. This attempt has `ended` once the job is
-        known to be finished."""
+        """The last attempts including this one, if the job's outcome is kept."""
         kept = self._history.kept
         if kept is None or self._running is None:
             return ()
-        is_finished = (self._is_finished or self._has_committed) and self._failure is None and not self._postponement
-        own = self._finished_attempt if is_finished else None
-        return kept.log_of(self.attempt, own or JobAttempt(self.attempt, worker_name(), self._running.started))
+        return kept.log_of(self.attempt, JobAttempt(self.attempt, worker_name(), self._running.started))
 
     @cached_property
     def put_at(self) -> datetime | None:
@@ -214,15 +213,14 @@ class Job[V]:
         """
         if result is not None and self._running is None:
             raise UsageError("the queue keeps no results: give it keep=, such as keep=timedelta(days=1)")
-        if result is not None:
-            self.result = result
+        self._given_result = result
         if tx is None:
             self._lease.stop()
             if not self._remove(needs_claim=True):
                 raise self._lease.lost()
             self._is_finished = True
         elif self._is_ours(checked_kind("tx", tx, Txn), needs_claim=True):
-            outcome = () if self._running is None else self._outcome_puts(self._running)
+            outcome = () if self._running is None else self._outcome_puts(self._running)[0]
             # Deleting the claim here would conflict with its renewals, so the claim is removed later. If another worker
             # takes the job, this transaction still conflicts on the job's count of attempts.
             tx.delete_many((*self._keys.of_job(self._id), *self._histories.keys_to_delete(self._id)))
@@ -315,22 +313,21 @@ class Job[V]:
         took = timedelta(seconds=self._db.expiry_clock().now() - running.clock_s)
         return JobAttempt(int(self._attempts), worker_name(), running.started, running.started + took)
 
-    def _outcome_puts(self, running: Running) -> list[Mutation]:
-        """The mutations that store the outcome of the finished job. Raises CodecError or LimitError."""
+    def _outcome_puts(self, running: Running) -> tuple[list[Mutation], datetime | None]:
+        """The mutations that store the outcome of the finished job, and its time. Raises CodecError or LimitError."""
         bytes_max = self._db.limits.value_bytes_max
+        value = self.result if self._given_result is None else self._given_result
         try:
-            result = (
-                None if self.result is None else frozen(call_program(self.queue._codecs.result.encode, self.result))
-            )
+            result = None if value is None else frozen(call_program(self.queue._codecs.result.encode, value))
         except ValueError as error:
             raise self._fatal(CodecError(f"the result cannot be encoded: {error}")) from error
         if result is not None and len(result) > bytes_max:
             raise self._fatal(LimitError("value_bytes_max", bytes_max, len(result)))
 
-        attempt = self._finished_attempt = self._ended_attempt(running)
+        attempt = self._ended_attempt(running)
         history = self._history.after_attempt(attempt)
         outcome = Outcome(self._id, "finished", attempt.ended, attempt.number, history)
-        return self._keys.outcome_puts(outcome, running.raw, result, bytes_max)
+        return self._keys.outcome_puts(outcome, running.raw, result, bytes_max), attempt.ended
 
     def _fatal(self, error: NokvError) -> NokvError:
         """Record that the outcome cannot be stored, so that the job becomes a dead job."""
@@ -492,13 +489,16 @@ class Job[V]:
             history_keys = self._histories.keys_to_delete(self._id)
             keys = self._keys.of_job(self._id) + history_keys
         deletes = [*[Mutation(MutationOp.DELETE, key) for key in keys], *self._lease.terms.removal()]
-        outcome = [] if self._running is None else self._outcome_puts(self._running)
+        outcome, ended = ([], None) if self._running is None else self._outcome_puts(self._running)
         write = Write(deletes + outcome, list(map(Condition, values, values.values(), strict=True)))
         try:
             if not outcome:
                 return commit_if(self._db, write)
             with draining():
-                return commit_if(self._db, write)
+                is_removed = commit_if(self._db, write)
+            if is_removed:
+                self.ended = ended
+            return is_removed
         except REFUSALS as refusal:
             if not history_keys:
                 if outcome:

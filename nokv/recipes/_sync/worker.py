@@ -193,7 +193,7 @@ class Worker:
         self._until_idle = until_idle
         self._sigterm = Sigterm()
         self._caller = BlockingHelper("nokv-work")
-        self._slots = Slots([one.queue._additions for one in served], concurrency, order, self._is_stopping)
+        self._slots = Slots(len(served), concurrency, order, self._is_stopping)
         helpers = [BlockingHelper(f"nokv-work-{number}") for number in range(concurrency + len(served) - 1)]
         self._runners = {Runner(self._slots, helper.notify): helper for helper in helpers}
         self._followers = {one.deaths: BlockingHelper("nokv-deaths") for one in served if one.deaths is not None}
@@ -366,6 +366,7 @@ class Worker:
 
     def _take(self, runner: Runner, served: Served) -> Jobs[Any] | None:
         queue = served.queue
+        additions = queue._additions.count
         try:
             return queue._get_through(runner, 0 if self._until_idle else None)
         except CodecError as error:
@@ -376,7 +377,7 @@ class Worker:
             if self._until_idle and runner.may_take:
                 # Look for deaths only now, because the request that has found no job may have caused one.
                 new_notices, _ts = (0, 0) if served.deaths is None else served.deaths.collect()
-                runner.note_empty(has_added_jobs=new_notices > 0)
+                runner.note_empty(partial(queue._may_have_job, additions), has_added_jobs=new_notices > 0)
         except ACCESS_ERRORS as error:
             if self._until_idle or not runner.source.has_started:
                 raise
@@ -413,5 +414,5 @@ class Worker:
             self._overdue_at.pop(name, None)
         if self._caller.now() > overdue_at:
             raise overdue(timeout_s)
-        if job.result is None:  # otherwise the handler has set it, or has passed it to a `finish` that has failed
+        if result is not None:
             job.result = result

@@ -92,6 +92,8 @@ class Hints(Struct):
     that no listing is needed."""
     job_bytes: int = 0
     claims_page: int = PAGE
+    free_at: float = math.inf
+    """When the next job is due or the next claim expires, by the client's expiry clock and the last empty search."""
 
 
 class Additions:

@@ -10,18 +10,17 @@ claimed job waits for its start, unless it must run alone.
 - At most one runner waits for each queue. So with `concurrency + queues - 1` runners, a free slot always has a runner.
 - A job whose claim has expired may have killed its last worker, so it runs *alone*. Its runner holds the job until the
   other jobs have ended, and no slot is free until the job has ended too.
-- With `until_idle`, no runner waits. An empty queue is asked again when this process has added a job to it, and when
-  all queues are empty and no job runs.
+- With `until_idle`, no runner waits. An empty queue is asked again when this process has added a job to it, when one
+  of its jobs becomes due, and when all queues are empty and no job runs.
 """
 
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Literal
 
 from nokv.recipes.errors import DeclinedError
-from nokv.recipes.jobs.claims import Additions
 
 QueueOrder = Literal["priority", "turns"]
 
@@ -42,7 +41,6 @@ class Source:
     """What is known about a queue."""
 
     index: int
-    additions: Additions
     asking: int = 0
     streak: int = 0
     """The number of jobs that were claimed without waiting since the queue was last empty. Up to this many runners may
@@ -51,8 +49,8 @@ class Source:
     empty_after: int | None = None
     """The value of `Slots.ended_jobs` when the queue was found empty, for `until_idle`. A job that has ended since then
     may have added jobs, so the queue must be asked again before the end."""
-    seen_additions: int = 0
-    """The value of `additions` at that time."""
+    may_have_job: Callable[[], bool] = bool
+    """Whether the process knows of a reason for a job since that time."""
     has_started: bool = False
     """Whether the worker's credentials are taken to be valid for this queue. While this is False, a denied access ends
     the worker. It becomes True when the queue returns a job or accepts a ticket, or when another queue that has worked
@@ -64,9 +62,7 @@ class Source:
 class Slots:
     """The state that the runners of one call of `work` share."""
 
-    def __init__(
-        self, queues: Sequence[Additions], concurrency: int, order: QueueOrder, is_stopping: Callable[[], bool]
-    ) -> None:
+    def __init__(self, queue_count: int, concurrency: int, order: QueueOrder, is_stopping: Callable[[], bool]) -> None:
         # Constant
         self._concurrency = concurrency
         self._order = order
@@ -74,7 +70,7 @@ class Slots:
         self.lock = threading.RLock()
 
         # Volatile
-        self.sources = [Source(index, additions) for index, additions in enumerate(queues)]
+        self.sources = [Source(index) for index in range(queue_count)]
         self.idle: list[Runner] = []
         self.alone: list[Runner] = []
         """The runners whose jobs must run alone, in the order of their turns."""
@@ -105,7 +101,7 @@ class Slots:
     def _doubt_empty_queues(self) -> None:
         is_quiet = not self.used
         for source in self.sources:
-            if source.empty_after not in (None, self.ended_jobs) and source.additions.count != source.seen_additions:
+            if source.empty_after not in (None, self.ended_jobs) and source.may_have_job():
                 source.empty_after = None
             is_quiet &= source.empty_after is not None
         if is_quiet:
@@ -141,7 +137,6 @@ class Runner:
         self.ticket = b""
         """The key of the runner's ticket in the queue's line of idle workers. Empty if the runner has no ticket."""
         self._asked_after = 0
-        self._seen_additions = 0
         slots.idle.append(self)
 
     @property
@@ -153,7 +148,6 @@ class Runner:
         """Take a slot to ask a queue. REQUIRES: the caller has the lock."""
         self.source = source
         self._asked_after = self._slots.ended_jobs
-        self._seen_additions = source.additions.count
         self._become(State.ASKING)
         self._wake()
 
@@ -212,14 +206,14 @@ class Runner:
         self._become(State.RUNNING)
         self._wake()
 
-    def note_empty(self, *, has_added_jobs: bool = False) -> None:
+    def note_empty(self, may_have_job: Callable[[], bool], *, has_added_jobs: bool) -> None:
         """Record that a call that does not wait has found no job. If it has added jobs to another queue, it counts as
         a job that has ended."""
         with self._slots.lock:
             self._slots.ended_jobs += has_added_jobs
             self.source.streak = 0
             self.source.empty_after = self._asked_after
-            self.source.seen_additions = self._seen_additions
+            self.source.may_have_job = may_have_job
 
     def rest(self) -> None:
         """Make the runner idle, after its job has ended or its call has returned no job."""

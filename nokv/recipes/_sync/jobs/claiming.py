@@ -310,9 +310,11 @@ class NextJobs[V]:
     def take(self, tx: Txn, *, has_turn: bool) -> Taken[V] | Blocked:
         """Claim free jobs in a transaction. `has_turn` is ignored, because it costs less to serve a worker that is
         awake than to wake the first worker of the line."""
+        since = self.db.expiry_clock().now()
         free, blocked = self._search.find(tx, self.limit + (0 if tx.attempt == 1 else CHOICE - 1))
         if not free:
             self.was_empty = True
+            self.hints.free_at = since + blocked.retry_s
             return blocked._replace(repair_s=self.sweeper.pause_s_max)
         taken = Taken[V].new(self.keys, is_signed=self.histories.kept is not None)
         for job in self._batch_of(first_by_rank(free, self.limit, SystemRandom())):

@@ -14,6 +14,7 @@ and the exactly-once writes of jobs, and a hook that fails blocks nothing.
 
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from itertools import batched
 from typing import Any, Final
 
@@ -28,7 +29,7 @@ from nokv.recipes._sync.jobs.job_writes import add_job
 from nokv.recipes._sync.queue import Queue
 from nokv.recipes._sync.retries import transact
 from nokv.recipes.jobs.states import QueuedJob
-from nokv.recipes.queue_layout import NOTICED, new_suffix
+from nokv.recipes.queue_layout import NOTICED, decode_outcome, new_suffix
 
 MARKED_TOGETHER_MAX: Final = 64
 """The most dead jobs in one transaction. It conflicts with the other workers that notice them."""
@@ -63,9 +64,14 @@ class Deaths[V]:
             if not jobs:
                 return None
             tx.lock(self._keys.dead_reasons + notice.value)
-            return self._hook(tx, jobs[0])
+            return self._hook(tx, self._with_end(tx, jobs[0]))
 
         self._db.run(call)
+
+    def _with_end(self, tx: Txn, job: QueuedJob[V]) -> QueuedJob[V]:
+        """Add the time of the death, which only a kept outcome has."""
+        stored = tx.get(self._keys.outcomes + job.id.encode(), isolation="snapshot") if job.log else None
+        return job if stored is None else replace(job, ended=decode_outcome(stored).ended)
 
     def install(self) -> None:
         """Mark the jobs that have died before the queue's first hook."""

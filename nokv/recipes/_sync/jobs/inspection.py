@@ -235,9 +235,10 @@ def find_entries(
 ) -> list[Entry]:
     """The first jobs that wait or run, behind the ID `after`. Retrying jobs are delayed, too."""
     wanted = ("delayed", "retrying") if state == "delayed" else (state,)
+    start = after + b";" if after else b"\0"  # also behind the keys "ID:..." among the claims
     found = list[Entry]()
     for lane in find_lanes(snapshot, keys):
-        walk = Walk(snapshot, keys, max(lane + FIRST_ID, after + b"\0", key=rank_of), lane + END_OF_IDS)
+        walk = Walk(snapshot, keys, max(lane + FIRST_ID, start, key=rank_of), lane + END_OF_IDS)
         if rank_of(walk.start) >= rank_of(walk.end):
             continue
         while not walk.is_complete and (limit is None or len(found) < limit):

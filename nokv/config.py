@@ -203,7 +203,7 @@ class RedisSection(Struct, frozen=True, forbid_unknown_fields=True):
     tls_client_ca: str = ""
     """Clients need a certificate of one of the authorities in this file (PEM)."""
     require_auth: bool | Literal["auto"] = "auto"
-    """Require AUTH even while the cluster's access rights are disabled. auto: if the node has keys (`curve.dir`), and
+    """Require AUTH even while the cluster's access control is disabled. auto: if the node has keys (`curve.dir`), and
     `redis.tls_client_ca` is not set."""
     metrics_addr: str = ""
     """HTTP address of the gateway's /metrics, /debug/vars, /livez and /readyz. "": none."""
@@ -212,8 +212,8 @@ class RedisSection(Struct, frozen=True, forbid_unknown_fields=True):
     metrics_token_file: str = ""
     """Requests to `redis.metrics_addr` need one of the tokens in this file."""
     key_file: str = ""
-    """CURVE key file of the user as which the gateway connects. "": the node's key, which has all rights, so that the
-    limits of bytes of roles do not apply to Redis clients."""
+    """CURVE key file of the user as which the gateway connects. "": the node's key, which has all permissions, so that
+    the limits of bytes of roles do not apply to Redis clients."""
     sentinel_names: str = "mymaster"
     """Names of the master that Sentinel clients ask for, separated by commas."""
     advertise: str = ""

@@ -1,4 +1,4 @@
-"""Access rights: who may send which request, and what a reply may reveal. All modules are pure.
+"""Access permissions: who may send which request, and what a reply may reveal. All modules are pure.
 
 - `rights`    what a user may do: sets of keys, monitoring, administration
 - `policy`    users and roles in the cluster records, and the rules for changing them

@@ -7,7 +7,7 @@ Clients of all versions work with the results, because the replies keep their ty
   in their regions, and the regions still cover all keys, so a request for a foreign key reaches a node and is refused
   there.
 - Only the last region is shown without an end. If another region were shown without an end, a client with this cached
-  route would end its scans there, and would miss all further regions after its user has got more rights.
+  route would end its scans there, and would miss all further regions after its user has got more permissions.
 - A lock that the user cannot resolve is shown with its own key in place of the transaction's primary key. The client
   then waits as for a live transaction, and the region's leader resolves the lock. The leader also resolves the locks of
   a large transaction (`needs_leader`).
@@ -40,7 +40,7 @@ def shown_region(region: Region, readable: KeySet) -> Region | None:
 
 
 def shown_routes(routes: Sequence[RegionRoute], rights: Rights) -> Iterator[RegionRoute]:
-    """All routes of the directory as a user may see them. With the right to monitor, a hidden boundary becomes a
+    """All routes of the directory as a user may see them. With the permission to monitor, a hidden boundary becomes a
     numbered placeholder, so that the regions of others are listed too."""
     readable = rights.read
     for at, route in enumerate(routes):

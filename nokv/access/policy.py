@@ -55,7 +55,7 @@ PASSWORD_HASH_CHARS_MAX: Final = 256
 
 _HASH_SCHEME: Final = "scrypt$"
 _FLAGS: Final = ("monitor", "admin", "gateway")
-"""The rights of a role that do not concern keys."""
+"""The permissions of a role that do not concern keys."""
 _NAME: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.@-]{0,63}")
 _decode_role: Final = msgspec.msgpack.Decoder(Role).decode
 _decode_user: Final = msgspec.msgpack.Decoder(User).decode
@@ -97,7 +97,7 @@ def record_changes(records: ClusterRecords, change: AccessChange) -> dict[str, b
     encoded = None if value is None else encode_body(value)
     after = policy_of(records.changed({name: encoded}))
     if after.enabled and not any(user.keys and rights_of(after, user).admin for user in after.users):
-        reason = "no user with a key would have the right admin: first give a user a key and a role with that right"
+        reason = "no user with a key would have the permission admin: first give a user a key and such a role"
         raise PolicyError("change", reason)
     return {} if records.values.get(name) == encoded else {name: encoded}
 
@@ -109,7 +109,7 @@ def _changed_record(policy: AccessPolicy, change: AccessChange) -> tuple[str, Ro
             role = _granted(Role(_checked_name("role", wanted.name)), wanted)
             role = _limited(role, LimitRole(role.name, wanted.max_rate, wanted.max_bytes))
             if policy.role(role.name) not in (None, role):
-                raise PolicyError("role", f"role {role.name} already exists with other rights or limits")
+                raise PolicyError("role", f"role {role.name} already exists with other permissions or limits")
             return _ROLES + role.name, role
         case GrantRights(role=wanted):
             return _ROLES + wanted.name, _granted(_existing_role(policy, wanted.name), wanted)
@@ -166,7 +166,7 @@ def _limited(role: Role, change: LimitRole) -> Role:
         if not 0 <= limit <= LIMIT_MAX:
             raise PolicyError(field, f"{limit} is outside 0 to {LIMIT_MAX}")
         if limit and role.admin:
-            raise PolicyError(field, f"role {role.name} has the right admin, and administrators have no limits")
+            raise PolicyError(field, f"role {role.name} has the permission admin, and administrators have no limits")
         role = replace(role, **{field: limit})
     if change.max_bytes and not role.write:
         raise PolicyError("max_bytes", f"role {role.name} may write no prefix, so it stores nothing: grant one first")
@@ -249,11 +249,11 @@ def _edited[T: str | bytes](present: Iterable[T], added: Iterable[T], removed: C
 
 
 def rights_text(role: Role) -> str:
-    """The rights of a role in one line, such as `read "a/", monitor`."""
+    """The permissions of a role in one line, such as `read "a/", monitor`."""
     parts = [f"read {_prefix_text(prefix)}" for prefix in role.read]
     parts += [f"write {_prefix_text(prefix)}" for prefix in role.write]
     parts += [flag for flag in _FLAGS if getattr(role, flag)]
-    return ", ".join([*(parts or ["no rights"]), *_limit_texts(role.max_rate or None, role.max_bytes or None)])
+    return ", ".join([*(parts or ["no permissions"]), *_limit_texts(role.max_rate or None, role.max_bytes or None)])
 
 
 def _limit_texts(max_rate: int | None, max_bytes: int | None) -> list[str]:
@@ -285,7 +285,7 @@ def change_text(change: AccessChange) -> str:
         case RemoveUser(name=name):
             return f"removed user {name}"
         case SwitchAccess(enabled=enabled):
-            return f"{'enabled' if enabled else 'disabled'} access rights"
+            return f"{'enabled' if enabled else 'disabled'} access control"
         case _:
             assert_never(change)
 

@@ -143,7 +143,7 @@ class Account:
     def admit(
         self, kind: int, request: object, size_bytes: int, trace: int, now_ms: int, *, drains: bool = False
     ) -> ErrorDetail | None:
-        """Count a request that the user's rights allow, or return its refusal. `trace` identifies its call."""
+        """Count a request that the user's permissions allow, or return its refusal. `trace` identifies its call."""
         is_read = kind in _READS
         if not is_read and kind not in _WRITES:
             return self._auxiliary_refusal(kind, request, now_ms) if self.is_limited else None

@@ -8,7 +8,7 @@ The rules protect the keys of others against reading, changing and blocking:
 - Locking, reserving and deciding a transaction are writes. So the primary of a transaction must be writable too.
 - Clients also ask to reserve the keys that they read. Keys that the user may only read are dropped from such a request,
   and the rest passes (`reservable_part`).
-- Resolving all locks of a transaction in a region needs the right to write all keys.
+- Resolving all locks of a transaction in a region needs the permission to write all keys.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -45,8 +45,8 @@ SHOWN_KEY_BYTES_MAX: Final = 80
 class Rule:
     """What a kind of request needs.
 
-    `check` gets the rights and the result of `decode` for the body. It returns what the rights do not allow, as a
-    phrase that follows "may not", or "" if the request is allowed. `decode` raises one of DECODE_ERRORS.
+    `check` gets the permissions and the result of `decode` for the body. It returns what the permissions do not allow,
+    as a phrase that follows "may not", or "" if the request is allowed. `decode` raises one of DECODE_ERRORS.
     If `decode` leaves the body as bytes, the log decodes it as the type `logged` to show the names of its fields.
     """
 
@@ -59,13 +59,13 @@ def _rule[T](body: type[T], check: Callable[[Rights, T], str]) -> Rule:
     return Rule(check, msgspec.msgpack.Decoder(body).decode)
 
 
-_NOT_ADMIN: Final = "do this without the right admin"
+_NOT_ADMIN: Final = "do this without the permission admin"
 _NO_KEYS: Final = "send a request without keys"
 
 ANY_RIGHT: Final = Rule(lambda rights, _body: "use this cluster" if rights.is_empty else "")
 READER: Final = Rule(lambda rights, _body: "read any key" if rights.read.is_empty else "")
-MONITOR: Final = Rule(lambda rights, _body: "" if rights.monitor else "see this without the right monitor")
-"""For requests that need the right to monitor.
+MONITOR: Final = Rule(lambda rights, _body: "" if rights.monitor else "see this without the permission monitor")
+"""For requests that need the permission to monitor.
 
 If the reply to such a request can contain keys, it needs an entry in `_REPORTS` of nokv.manifest.group_zero.access,
 which hides the keys.
@@ -209,7 +209,7 @@ def _delete_range(rights: Rights, request: kv.DeleteRangeRequest) -> str:
 def _any_write(rights: Rights, keys: Sequence[bytes]) -> str:
     """The rule for a request that is harmless if it names no keys.
 
-    Named keys must be writable. Without keys, the right to write any key is enough.
+    Named keys must be writable. Without keys, the permission to write any key is enough.
     """
     if keys:
         return _keys("write", rights.write, keys)
@@ -239,7 +239,7 @@ def _timestamps(rights: Rights, request: TsoRequest) -> str:
     if rights.is_empty:
         return "use this cluster"
     if request.above and not rights.admin:
-        return "advance the timestamps of the cluster without the right admin"
+        return "advance the timestamps of the cluster without the permission admin"
     if request.count > TIMESTAMPS_MAX and not rights.admin:
         return f"request more than {TIMESTAMPS_MAX} timestamps at once"
     return ""
@@ -288,7 +288,7 @@ RULES: Final[dict[int, Rule]] = {
     Kind.HOLD_SAFE_POINT: READER,
     Kind.PREPARE_LOAD: _rule(PrepareLoadRequest, _prepare_load),
     Kind.RAISE_FORMAT: ADMIN,
-    Kind.NOTE: Rule(lambda rights, _body: "" if rights.gateway else "use notes without the right gateway"),
+    Kind.NOTE: Rule(lambda rights, _body: "" if rights.gateway else "use notes without the permission gateway"),
     Kind.STATUS: MONITOR,
     Kind.STORE_LIST: MONITOR,
     Kind.SETTINGS: MONITOR,

@@ -1,4 +1,4 @@
-"""The rights of a user, in a form that is quick to check. Routers check every request against them."""
+"""The permissions of a user, in a form that is quick to check. Routers check every request against them."""
 
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
@@ -69,7 +69,7 @@ class KeySet:
 
 
 class Rights:
-    """What the holder of several roles may do. Administration includes all other rights, and writing includes
+    """What the holder of several roles may do. Administration includes all other permissions, and writing includes
     reading. The right `gateway` includes writing the gateways' own records."""
 
     __slots__ = ("admin", "gateway", "is_empty", "monitor", "read", "write")
@@ -93,7 +93,7 @@ ALL_RIGHTS: Final = Rights((Role("", admin=True),))
 
 
 def rights_of(policy: AccessPolicy, user: User) -> Rights:
-    """The rights that the policy gives to a user."""
+    """The permissions that the policy gives to a user."""
     return Rights([role for role in policy.roles if role.name in user.roles])
 
 
@@ -107,13 +107,13 @@ class Caller(NamedTuple):
 
 
 class Callers:
-    """Finds the rights of public keys under one policy."""
+    """Finds the permissions of public keys under one policy."""
 
     def __init__(self, policy: AccessPolicy) -> None:
         self.policy: Final = policy
         self._owners: Final = {key: user for user in policy.users for key in user.keys}
         self._rights: Final[dict[tuple[str, ...], Rights]] = {}
-        """A cache of the rights for each combination of role names."""
+        """A cache of the permissions for each combination of role names."""
 
     def of(self, key: str, *, is_node: bool = False) -> Caller:
         """The caller with an accepted key. `key` is "" if the node has no CURVE and so cannot identify its clients."""
@@ -131,7 +131,7 @@ class Callers:
 
 
 def own_rights(reply: AccessReply) -> Rights:
-    """The rights of the client that has received `reply`. If access rights are enabled and the client's key was
-    accepted without a user, the key belongs to a node and has all rights."""
+    """The permissions of the client that has received `reply`. If access control is enabled and the client's key was
+    accepted without a user, the key belongs to a node and has all permissions."""
     user = reply.policy.user(reply.user)
     return rights_of(reply.policy, user) if reply.policy.enabled and user is not None else ALL_RIGHTS

@@ -17,7 +17,7 @@ Backup
 - `continuous/` adds a log of all later commits, and `stopped.py` reads stopped nodes instead of a cluster.
 
 Restore
-- Blocks, rights, limits and space are checked before anything is written (restore_plan.py, restore_space.py).
+- Blocks, permissions, limits and space are checked before anything is written (restore_plan.py, restore_space.py).
 - A key that already has the same value and expiry as in the backup is not written again.
 - An incremental backup is restored together with its parents.
 - source.py finds the backups that contain the requested keys at the requested time.

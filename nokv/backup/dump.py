@@ -154,8 +154,8 @@ async def _index(
     if index is None:
         if await in_thread(directory.has_other_files):
             raise BackupRefusedError(f"{directory.path} is not empty and holds no backup: choose an empty directory")
-        # Check the right to read before any file is written. Otherwise a refused user would leave an incomplete backup,
-        # and the directory could not be used for another selection of keys.
+        # Check the permission to read before any file is written. Otherwise a refused user would leave an incomplete
+        # backup, and the directory could not be used for another selection of keys.
         for wanted in ranges_in(keys):
             await first_key_in(db, wanted)
         await selection.check("the cluster", partial(first_key_in, db), warn)

@@ -1,9 +1,9 @@
 """Finds out what a restore changes, and makes all its checks, without changing the cluster.
 
 A fault that is found half way would leave a cluster that has neither its old state nor that of the backup. So the plan
-checks the moment, all blocks, the selection, and each key against the user's rights and the cluster's limits.
+checks the moment, all blocks, the selection, and each key against the user's permissions and the cluster's limits.
 
-A restore concerns only the ranges that are both selected and in the backup. Other keys need no rights.
+A restore concerns only the ranges that are both selected and in the backup. Other keys need no permissions.
 """
 
 import asyncio
@@ -196,7 +196,7 @@ async def plan_restore(
             a table would be damaged, or the keys would lose their protection.
         BackupDamagedError: the backup is damaged.
         SelectionError: the selection is misspelt.
-        nokv.NokvError: the cluster failed, the user lacks a right, or a key or value is above a limit.
+        nokv.NokvError: the cluster failed, the user lacks a permission, or a key or value is above a limit.
         OSError: the disk failed.
     """
     if replace and renaming.old != renaming.new and renaming.old.startswith(renaming.new):
@@ -437,11 +437,11 @@ async def _check_life_outside(db: nokv.AsyncClient, ranges: Sequence[KeyRange], 
                 _check_life(found, jump_ms)
 
 
-# ---- rights and limits ----------------------------------------------------------------------------------------------
+# ---- permissions and limits -----------------------------------------------------------------------------------------
 
 
 def _check_pairs(blocks: Iterator[list[Pair]], writable: KeySet, limits: Limits) -> _Writes:
-    """Check the pairs against the user's rights and the cluster's limits.
+    """Check the pairs against the user's permissions and the cluster's limits.
 
     A LimitError reports the largest size of all pairs, so the operator needs to raise the limit only once.
     """
@@ -500,7 +500,7 @@ def _denied(verb: str, key: bytes) -> nokv.PermissionDeniedError:
 def _jump_denied(jump_ms: int) -> nokv.PermissionDeniedError:
     return nokv.PermissionDeniedError(
         f"the backup's clock is {_rounded(jump_ms)} ahead of this cluster's clock, and advancing the clock needs "
-        "the right admin: restore as an administrator, or give --reset-clock (fencing tokens then decrease)"
+        "the permission admin: restore as an administrator, or give --reset-clock (fencing tokens then decrease)"
     )
 
 

@@ -50,7 +50,7 @@ class NeededSpace:
 
     async def check(self, db: nokv.AsyncClient) -> None:
         """Raise QuotaExceededError if a quota is too small, or UnavailableError if the disks are. The disks are checked
-        only if the user has the right to monitor."""
+        only if the user has the permission to monitor."""
         for role, _keys in self._roles:
             left = max(0, role.max_bytes - self._access.usage.get(role.name, RoleUsage()).stored_bytes)
             if (needed := self._role_bytes[role.name]) > left:

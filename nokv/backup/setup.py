@@ -45,13 +45,15 @@ def _encoded(setup: Setup) -> bytes:
 async def setup_of(db: nokv.AsyncClient, *, with_users: bool | None = None) -> Setup:
     """The setup of a running cluster. By default it has the users if this user may read them. Raises NokvError."""
     settings = None
-    # The settings stay unknown if the user lacks the right monitor, or the nodes are too old for this request.
+    # The settings stay unknown if the user lacks the permission monitor, or the nodes are too old for this request.
     with suppress(nokv.PermissionDeniedError, nokv.ProtocolError):
         settings = await db.cluster.settings()
     reply = await db.access.read()
     sees_users = own_rights(reply).gateway
     if with_users and not sees_users:
-        raise nokv.PermissionDeniedError("this user sees only itself: --with-users needs the right gateway or admin")
+        raise nokv.PermissionDeniedError(
+            "this user sees only itself: --with-users needs the permission gateway or admin"
+        )
     return Setup(reply.policy.enabled, settings, reply.policy if sees_users and with_users is not False else None)
 
 

@@ -1,7 +1,7 @@
 """Gives a cluster the settings, users and roles of a backup. It only adds: what the cluster has stays. Keys that
 access control has protected are written only into a cluster that protects them too, unless the operator waives this.
 
-Before any key is restored, the settings and the administrators are added and access rights are enabled. So the
+Before any key is restored, the settings and the administrators are added and access control is enabled. So the
 cluster's size limits already allow the restored data, and the keys are never open to all clients. Other roles and users
 come last, so that no program works with half of the keys, and no limit of a role stops the restore. Each step can be
 repeated. The role UNFINISHED exists from the first of these changes to the last. It tells a repeated restore that the
@@ -70,7 +70,7 @@ class SetupPlan(NamedTuple):
 
     @property
     def enables_access(self) -> bool:
-        """Whether this plan enables access rights."""
+        """Whether this plan enables access control."""
         return SwitchAccess(True) in self.before
 
     def limits(self, present: Limits) -> Limits:
@@ -91,7 +91,7 @@ async def plan_setup_of(
     """
     is_admin = own_rights(await db.access.read()).admin
     if (options.users or options.settings) and not is_admin:
-        raise nokv.PermissionDeniedError("--with-users and --with-settings need the right admin")
+        raise nokv.PermissionDeniedError("--with-users and --with-settings need the permission admin")
     present = await setup_of(db)
     wanted, fault = await in_thread(read_setup, source.setup_directory, source.chain[-1][1].nokv)
     if fault and (options.users or options.settings):
@@ -160,7 +160,8 @@ def plan_setup(source: Setup, target: Setup, warn: Warn, *, users: bool, setting
     present = target.policy or AccessPolicy()
     if wanted is None:
         raise BackupRefusedError(
-            "the backup has no users, because its user lacked the right gateway or left them out: omit --with-users"
+            "the backup has no users, because its user lacked the permission gateway or left them out: "
+            "omit --with-users"
         )
     new_users = list(_new_users(wanted, present, warn))
     admins = [user for user in new_users if rights_of(wanted, user).admin]
@@ -172,7 +173,9 @@ def plan_setup(source: Setup, target: Setup, warn: Warn, *, users: bool, setting
         elif present.role(role.name) != role:
             fault = f"the role {role.name} of this cluster differs from that in the backup"
             if holder := next((user for user in new_users if role.name in user.roles), None):
-                raise BackupRefusedError(f"{fault}, so user {holder.name} would get other rights: change or remove it")
+                raise BackupRefusedError(
+                    f"{fault}, so user {holder.name} would get other permissions: change or remove it"
+                )
             warn(f"{fault}, and stays as it is")
     for user in new_users:
         (plan.before if user in admins else plan.after).append(AddUser(user))
@@ -184,7 +187,8 @@ def plan_setup(source: Setup, target: Setup, warn: Warn, *, users: bool, setting
 def _new_settings(source: Setup, present: dict[str, Any], warn: Warn) -> dict[str, Any]:
     if source.settings is None:
         raise BackupRefusedError(
-            "the backup has no settings, because it is older or its user lacked the right monitor: omit --with-settings"
+            "the backup has no settings, because it is older or its user lacked the permission monitor: "
+            "omit --with-settings"
         )
     for path, value in source.settings.items():
         if present.get(path, value) != value:
@@ -237,5 +241,5 @@ async def _change_policy(db: nokv.AsyncClient, changes: Sequence[AccessChange]) 
         try:
             await db.access.change("restore", change)
         except nokv.UsageError as error:
-            step = "enabling the access rights" if isinstance(change, SwitchAccess) else "adding a user or role"
+            step = "enabling access control" if isinstance(change, SwitchAccess) else "adding a user or role"
             raise BackupRefusedError(f"{step} has failed: {error}; correct this, and repeat the restore") from error

@@ -59,7 +59,7 @@ COMMANDS = {
     ),
     "config": ("nokv.cli.local.config:config", "Show, check and change settings."),
     "keygen": ("nokv.cli.local.keygen:keygen", "Make CURVE keys for a node or a client."),
-    "access": ("nokv.cli.cluster.access:access", "Manage users, roles and their rights for the whole cluster."),
+    "access": ("nokv.cli.cluster.access:access", "Manage users, roles and their permissions for the whole cluster."),
     "pin": ("nokv.cli.local.pin:pin", "Plan, show, check and change the CPUs of the workers."),
     "debug": (
         "nokv.cli.inspect.debug:debug",

@@ -42,7 +42,7 @@ def print_queue(snapshot: nokv.Snapshot, prefix: bytes, limit: int | None, *, as
     stats, oldest_id = count_jobs(snapshot, keys, limit)
     counts = {name: getattr(stats, name) for name in ("ready", "running", "delayed", "dead")}
     lower_bounds = set(stats.lower_bounds)
-    with suppress(nokv.PermissionDeniedError):  # the user may have rights only for the keys of jobs
+    with suppress(nokv.PermissionDeniedError):  # the user may have permissions only for the keys of jobs
         for name, kind in (("keys", KEYED), ("schedules", SCHEDULED)):
             count, has_more = count_keys(snapshot, keys.labels + kind, limit, prefix_end(keys.labels + NO_KEY))
             if count:

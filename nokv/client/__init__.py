@@ -19,7 +19,7 @@ From the lowest to the highest. Each imports only those before it::
     outcome.py           whether a write may have been applied
     compound.py          the same for a call with several commits
     limits.py            the limits of the cluster, and the checks of arguments
-    access_arguments.py  the checks of users and rights
+    access_arguments.py  the checks of users and permissions
     key_range.py         ranges of keys
     results.py           what calls return
     lookup.py            a read of keys and of a range in one request

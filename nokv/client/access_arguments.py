@@ -17,7 +17,7 @@ def role_of(
 
 
 def new_rights(role: Role) -> Role:
-    """Check rights that a role is about to get. Raises UsageError if a prefix would cover the neighbours of a table."""
+    """Check the new permissions of a role. Raises UsageError if a prefix would cover the neighbours of a table."""
     for prefix in role.read + role.write:
         if name := unfinished_table_name(prefix):
             raise UsageError(

@@ -1,6 +1,6 @@
 """Changes of settings, users and the data format, and the founding of a cluster.
 
-An event that can name a user has no `kind`, because the status page knows no access rights.
+An event that can name a user has no `kind`, because the status page knows no access control.
 """
 
 from functools import partial

@@ -27,7 +27,7 @@ NODE_KEYS_INVALID: Final = EventType(
 ACCESS_WITHOUT_KEYS: Final = EventType(
     "access_without_keys",
     "error",
-    "access rights are enabled, but this node has no CURVE keys: it refuses all requests for keys",
+    "access control is enabled, but this node has no CURVE keys: it refuses all requests for keys",
     logger="nokv.access",
 )
 

@@ -36,7 +36,9 @@ GATEWAY_USERS_READABLE: Final = EventType(
 )
 GATEWAY_AUTH_CHANGED: Final = EventType("gateway_auth_changed", "info", "connections {need} AUTH")
 GATEWAY_LACKS_RIGHT: Final = EventType(
-    "gateway_lacks_right", "warning", "other users cannot log in: the gateway's user {user} lacks the right gateway"
+    "gateway_lacks_right",
+    "warning",
+    "other users cannot log in: the gateway's user {user} lacks the permission gateway",
 )
 GATEWAY_LACKS_PASSWORDS: Final = EventType(
     "gateway_lacks_passwords",

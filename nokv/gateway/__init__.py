@@ -16,7 +16,7 @@ The layers, from the lowest to the highest. Each imports only those before it:
     fairness/          divides time, memory and connections between users and connections
     clients/           whether a command may start or commit, and what a client may repeat
     request_timer.py   one deadline for requests that arrive together
-    security/          certificates, passwords, and the rights of the user who has logged in
+    security/          certificates, passwords, and the permissions of the user who has logged in
     lua/               scripts, in child processes
     data/              strings and collections as keys of the store
     patterns.py        the patterns of KEYS, SCAN and PSUBSCRIBE

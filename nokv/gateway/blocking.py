@@ -1,5 +1,5 @@
 """Repeats a blocking command until it has a result. Each attempt is an ordinary request with its own deadline and its
-own check of the rights, and holds nothing in the cluster afterwards.
+own check of the permissions, and holds nothing in the cluster afterwards.
 
 - An attempt is never interrupted, because it may have taken an element. The client gets the result of the attempt even
   if the command's timeout has passed meanwhile.

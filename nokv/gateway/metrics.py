@@ -33,7 +33,7 @@ class GatewayMetrics(Collector):
         self.handshake_failures = 0
         self.login_failures = 0
         self.denials = 0
-        """Number of commands that were refused for lack of a login or a right."""
+        """Number of commands that were refused for lack of a login or a permission."""
 
     def document(self) -> dict[str, object]:
         """The counters as JSON for /debug/vars."""
@@ -60,7 +60,7 @@ class GatewayMetrics(Collector):
         yield CounterMetricFamily("nokv_redis_connections_refused", "Connections above the limit.", self.refused)
         yield CounterMetricFamily("nokv_redis_tls_handshake_failures", "Failed handshakes.", self.handshake_failures)
         yield CounterMetricFamily("nokv_redis_login_failures", "Wrong names or passwords.", self.login_failures)
-        yield CounterMetricFamily("nokv_redis_denials", "Commands refused for lack of a right.", self.denials)
+        yield CounterMetricFamily("nokv_redis_denials", "Commands refused for lack of a permission.", self.denials)
         yield GaugeMetricFamily("nokv_redis_connections", "Open connections.", self.active)
 
     def page(self, path: str, _query: str) -> Response:

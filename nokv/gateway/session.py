@@ -3,7 +3,7 @@
 Requests are executed at once, or collected between MULTI and EXEC. Collected requests are checked when they arrive, and
 need at most QUEUE_BYTES_MAX of memory. If one collected request is refused, EXEC executes none of them.
 
-Every request is checked against the user's rights just before it is executed, and a collected request also when it
+Every request is checked against the user's permissions just before it is executed, and a collected request also when it
 arrives.
 """
 
@@ -290,7 +290,7 @@ class Session(SessionState):
     def _check_start(
         self, requests: Sequence[Request], databases: Iterable[Database], watched: Iterable[bytes] = ()
     ) -> None:
-        """Check what may have changed while requests have waited: the connection and the rights. See Job."""
+        """Check what may have changed while requests have waited: the connection and the permissions. See Job."""
         self.presence.check_start()
         if self.login.users.login_required:
             check_keys(self.login.rights.read, watched)
@@ -320,7 +320,7 @@ class Session(SessionState):
             return self._refused(name, error)
 
     def _check(self, request: Request, database: Database) -> None:
-        """Check the name, the number of arguments and the rights for a request that `with_prefix` has returned.
+        """Check the name, the number of arguments and the permissions for a request that `with_prefix` has returned.
 
         Raises:
             CommandError: the request must not be executed.
@@ -428,7 +428,7 @@ class Session(SessionState):
     async def _log_in(self, user: bytes, password: bytes) -> None:
         if self.login.users.is_outdated and self.commands.services.identity.sentinels:
             # The error is LOADING, because after CLUSTERDOWN redis-py 6 would not ask its next sentinel.
-            raise CommandError("LOADING the gateway cannot read the current rights: ask another gateway")
+            raise CommandError("LOADING the gateway cannot read the current permissions: ask another gateway")
         await self.login.log_in(user, password, self.timer.left_s())
         if not self.share.assign(self.login.name):
             self.metrics.refused += 1

@@ -28,7 +28,7 @@ class ClientCall(Struct, frozen=True):
 
     @property
     def caller(self) -> Caller:
-        """The sender and its rights. They are looked up on demand, because requests for timestamps need neither."""
+        """The sender and its permissions. They are looked up on demand, because timestamps need neither."""
         return self.caller_at(self.address)
 
 

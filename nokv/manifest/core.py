@@ -100,7 +100,7 @@ class ManifestCore:
     2. This node: `processes` talks to workers and routers, and `_catalog` says which worker has each replica.
     3. Other stores (stores/): `heartbeats` has their last reports, and `_store_lifecycle` lets them join and leave.
     4. Services that build on group 0 (mostly group_zero/): timestamps, schedulers, the safe point, the data format,
-       access rights, repairs and quotas. Every node has these parts, but only the leader proposes commands.
+       access control, repairs and quotas. Every node has these parts, but only the leader proposes commands.
     5. Parts that use all of the above: they build the status, exchange store heartbeats, and answer clients.
 
     A part offers its own handlers for requests of clients (`client_handlers`), and adds its own fields to the store

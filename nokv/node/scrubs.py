@@ -70,7 +70,7 @@ class ClusterScrub:
         """Return the workers when `until` holds for all checks, or when no check has made progress for `timeout_s`.
 
         Raises:
-            AdminError: the user lacks the right.
+            AdminError: the user lacks the permission.
         """
         progress: list[tuple[Stage, int]] = []
         progress_at = time.monotonic()

@@ -24,12 +24,12 @@ LIMIT_MAX: Final = (1 << 63) - 1
 
 
 def denial(reason: str) -> InvalidArgument:
-    """The refusal of a request for lack of rights."""
+    """The refusal of a request for lack of permissions."""
     return InvalidArgument(PERMISSION, reason)
 
 
 def is_denial(detail: ErrorDetail | None) -> TypeGuard[InvalidArgument]:
-    """Whether a request was refused for lack of rights."""
+    """Whether a request was refused for lack of permissions."""
     return isinstance(detail, InvalidArgument) and detail.field == PERMISSION
 
 
@@ -49,9 +49,9 @@ def is_throttling(detail: ErrorDetail | None) -> TypeGuard[ServerIsBusy]:
 
 
 class Role(Struct, array_like=True, frozen=True):
-    """A named set of rights.
+    """A named set of permissions.
 
-    `read` and `write` are prefixes of keys; b"" stands for all keys. The right to write includes the right to read.
+    `read` and `write` are prefixes of keys; b"" stands for all keys. A role may read all that it may write.
     `monitor` lets a user see the state of the cluster. `admin` allows everything. `gateway` lets a user read all users
     and roles with the hashes of the passwords, as the Redis gateway does.
 
@@ -92,7 +92,7 @@ class RoleUsage(Struct, array_like=True, frozen=True):
 
 
 class User(Struct, array_like=True, frozen=True):
-    """A person or program, which has the rights of all its roles.
+    """A person or program, which has the permissions of all its roles.
 
     `keys` are the public CURVE keys (Z85) with which the user connects. The Redis gateway checks passwords against
     `password_hash`, which is empty if the user has no password.
@@ -107,8 +107,8 @@ class User(Struct, array_like=True, frozen=True):
 class AccessPolicy(Struct, array_like=True, frozen=True):
     """All users and roles, ordered by name.
 
-    Rights are enforced only while `enabled` is set. `revision` is the revision of the cluster records from which the
-    policy was read.
+    Permissions are enforced only while `enabled` is set. `revision` is the revision of the cluster records from which
+    the policy was read.
     """
 
     enabled: bool = False
@@ -183,13 +183,13 @@ class AddRole(Struct, array_like=True, frozen=True, tag=1):
 
 
 class GrantRights(Struct, array_like=True, frozen=True, tag=2):
-    """Add the rights of `role` to the existing role of the same name."""
+    """Add the permissions of `role` to the existing role of the same name."""
 
     role: Role
 
 
 class RevokeRights(Struct, array_like=True, frozen=True, tag=3):
-    """Take the rights of `role` from the existing role of the same name."""
+    """Take the permissions of `role` from the existing role of the same name."""
 
     role: Role
 

@@ -1,5 +1,5 @@
-"""The parts of the Redis gateway's keys that rights, quotas, splits and restores need. They are stored data, so they
-must not change. nokv.gateway.data.layout describes the keys."""
+"""The parts of the Redis gateway's keys that permissions, quotas, splits and restores need. They are stored data, so
+they must not change. nokv.gateway.data.layout describes the keys."""
 
 from typing import Final
 

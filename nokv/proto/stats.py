@@ -155,7 +155,7 @@ class RouterCounters(Struct, array_like=True, gc=False):
     timestamp_requests: int = 0
     """Number of clients' requests for timestamps, before they are combined."""
     denied: int = 0
-    """Number of requests that were refused for lack of rights."""
+    """Number of requests that were refused for lack of permissions."""
 
 
 class RouterStats(RouterCounters, frozen=True):  # type: ignore[misc]  # unlike dataclasses, msgspec allows this

@@ -1,5 +1,5 @@
 """The router processes of a node. A router receives messages of clients and other stores, and forwards them by region
-to the node's workers and its manifest. It decodes requests for keys only to check access rights.
+to the node's workers and its manifest. It decodes requests for keys only to check access control.
 
 A node with many workers has several routers on the same two ports (nokv.runtime.ports). Each connection stays with one
 router, and each router has a link to each worker and to the manifest. Routers share nothing.
@@ -18,7 +18,7 @@ router, and each router has a link to each worker and to the manifest. Routers s
 - `client_hello`  checks the first frame of clients and stores: protocol, cluster and store ids (pure)
 - `probation`     stops a node that has bootstrapped a second cluster
 - `auth`          decides which CURVE keys may connect (pure)
-- `guard`         checks the rights of requests, and hides the keys of others in replies (pure)
+- `guard`         checks the permissions of requests, and hides the keys of others in replies (pure)
 - `curve`         key files and key pairs
 - `allow_lists`   follows changes of the lists of allowed keys
 - `sockets`       creates all sockets, with all options set explicitly

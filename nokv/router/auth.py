@@ -3,7 +3,7 @@ answers from two lists of keys: a client's key gives access only to the client p
 both planes of all nodes, because a node's gateway and tools are clients of the whole cluster.
 
 - A node with keys accepts only connections whose key is listed. An expired key counts as not listed.
-- While access rights are enabled, the keys of users give access to the client plane too.
+- While access control is enabled, the keys of users give access to the client plane too.
 - A node without keys accepts every unencrypted connection of the current ZMTP version.
 - A request that violates RFC 27 is answered with a refusal.
 - The key of a store that has left the cluster still allows the peer plane. The router recognises that store's messages

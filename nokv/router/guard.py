@@ -1,4 +1,4 @@
-"""Checks the rights and limits of every request, and removes the keys that a user may not read from the replies of
+"""Checks the permissions and limits of every request, and removes the keys that a user may not read from the replies of
 workers. The guard stands between the client plane and the dispatcher, which is the only way from a client to the
 processes of a node.
 
@@ -7,7 +7,7 @@ processes of a node.
   it gives to the dispatcher (proto.replication.link.caller_tag). So the address of a reply contains the key, and the
   manifest learns the sender too.
 - Until the manifest has confirmed the users and roles, only connections with the key of a node are served. Users with
-  the right to monitor can still get the status, in which all data keys are hidden.
+  the permission to monitor can still get the status, in which all data keys are hidden.
 - A refused request reaches no other process.
 
 nokv.access has the rules. The manifest hides keys in its own replies.
@@ -43,7 +43,7 @@ from nokv.router.refusals import RefusalLog
 WAIT_MS_MAX: Final = 10_000
 """Longest time for which a user's request may wait for a change of the data.
 
-The user may lose the right to read while the request waits. That is tolerable, because the reply contains no key.
+The user may lose the permission to read while the request waits. That is tolerable, because the reply contains no key.
 """
 REPEATED_MS: Final = 2000
 """An administrative request that equals the previous one within this time is a retry, and is not logged again."""
@@ -77,7 +77,7 @@ _decode_prewrite_reply: Final = msgspec.msgpack.Decoder(PrewriteUpdatesReply).de
 
 
 class _Sender:
-    """A client's CURVE key with its rights.
+    """A client's CURVE key with its permissions.
 
     Attributes:
         joins: whether the key belongs to a node that is not yet a member of the cluster.
@@ -145,7 +145,7 @@ class Guard:
         self._gate.set_users(keys, is_complete=self._freshness is Freshness.CURRENT)
 
     def forget_keys(self, now_s: int) -> None:
-        """Drop the cached rights of all keys, because allow lists have changed or keys may have expired.
+        """Drop the cached permissions of all keys, because allow lists have changed or keys may have expired.
 
         `now_s` is the time on the wall clock.
         """

@@ -20,7 +20,7 @@ CHILD_OUTDATED: Final = 9
 """A manifest process exits with this code to tell its supervisor that the store's data is older than the state that the
 cluster has recorded for it. No command returns this code."""
 EXIT_DENIED: Final = 10
-"""The rights of the user do not allow the command."""
+"""The permissions of the user do not allow the command."""
 CHILD_OTHER_CODE: Final = 11
 """A process of a node exits with this code to tell its supervisor that other code was installed since the node started.
 No command returns this code."""

@@ -33,7 +33,7 @@ REFUSALS_EVERY_MS: Final = 10_000
 
 _REFUSALS: Final = {
     "auth_refused": "connections refused, keys not allowed",
-    "denied": "requests refused for lack of rights",
+    "denied": "requests refused for lack of permissions",
     "handshakes_failed": "connections that do not speak ZeroMQ",
     "malformed": "malformed messages",
     "refused_plane": "messages of unknown senders, or of a kind that this port does not accept",

@@ -20,7 +20,9 @@ def blocking_holds(reports: Iterable[GcStats]) -> list[Hold]:
 def owner_of(hold: Hold) -> str:
     """Describe the owner of a hold, as far as the name of the hold shows it."""
     return (
-        "a user without the right admin" if "/" in hold.name else _OWNERS.get(hold.name.partition("-")[0], "a client")
+        "a user without the permission admin"
+        if "/" in hold.name
+        else _OWNERS.get(hold.name.partition("-")[0], "a client")
     )
 
 

@@ -175,7 +175,9 @@ class NodeCollector(Collector):
         rows = [(one.user, one.throttled) for one in users]
         yield _counter("nokv_user_throttled", "Requests of a user that had to wait for a limit.", "user", rows)
         rows = [(one.user, one.refused) for one in users]
-        yield _counter("nokv_user_refused", "Requests without the right, or beyond a limit of bytes.", "user", rows)
+        yield _counter(
+            "nokv_user_refused", "Requests without the permission, or beyond a limit of bytes.", "user", rows
+        )
         roles = () if self._cluster is None else self._cluster.roles.items()
         rows = [(name, one.stored_bytes) for name, one in roles if one.max_bytes]
         yield _gauge("nokv_role_stored_bytes", "Bytes of a limited role in the whole cluster.", "role", rows)

@@ -72,7 +72,7 @@ class DefinitionCache[R]:
     own_history: History = NO_HISTORY
     """The `pinned` and `searched` indexes that resulted from the check of this program.
 
-    They are kept in memory because the program may lack the right to store them, and because a restore removes the
+    They are kept in memory because the program may lack the permission to store them, and because a restore removes the
     stored copy.
     """
 

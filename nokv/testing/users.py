@@ -1,4 +1,4 @@
-"""Users with keys and rights in a test cluster.
+"""Users with keys and permissions in a test cluster.
 
 with LocalCluster(curve=True) as cluster, Users(cluster) as users:
     with nokv.Client(users.add("shop", write=[b"shop/"])) as db:
@@ -17,7 +17,7 @@ TIMEOUT_S: Final = 30.0
 
 
 class Users:
-    """Enables the access rights of a running cluster with CURVE. The cluster's client key becomes the user "admin"."""
+    """Enables access control of a running cluster with CURVE. The cluster's client key becomes the user "admin"."""
 
     def __init__(self, cluster: LocalCluster) -> None:
         assert cluster.keys is not None, "users need CURVE"

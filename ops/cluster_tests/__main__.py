@@ -39,8 +39,8 @@ PROGRAMS: Final = {
     "web-apps": "FastAPI and Django under uvicorn and gunicorn answer completely and leak nothing, across a restart",
     "point-in-time": "restores to random moments equal snapshots, while the follower and nodes are killed",
     "redis-types": "histories of Redis lists, sorted sets and scripts are checked, while gateways and nodes are killed",
-    "access": "two applications with access rights share a cluster while it changes and processes are killed",
-    "access-cost": "checking access rights takes at most 5 % of the CPU time of a request",
+    "access": "two applications with access control share a cluster while it changes and processes are killed",
+    "access-cost": "checking access control takes at most 5 % of the CPU time of a request",
     "watch-cost": "only measures: how soon changes reach watchers, and what watchers cost",
 }
 """The programs and what each does. The module has the same name, unless it is in MODULES."""

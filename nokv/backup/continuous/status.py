@@ -1,4 +1,4 @@
-"""Reports what a continuous backup can restore, and its problems. This needs no cluster and no right to write."""
+"""Reports what a continuous backup can restore, and its problems. This needs no cluster and no permission to write."""
 
 from typing import Final, NamedTuple
 

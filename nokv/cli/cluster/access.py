@@ -64,8 +64,10 @@ def _confirm_own_loss(cluster: Access, loses_admin: Callable[[User, set[str]], b
         return
     admin_roles = {one.name for one in reply.policy.roles if one.admin and one.name in own.roles}
     if admin_roles and loses_admin(own, admin_roles):
-        warn(f"your key (user {own.name}) loses the right admin: first check that another administrator has access")
-        ask_to_continue("Give up the right?", yes=yes)
+        warn(
+            f"your key (user {own.name}) loses the permission admin: first check that another administrator has access"
+        )
+        ask_to_continue("Give up the permission?", yes=yes)
 
 
 def _is_own_key(url: str, topology: str, keys: Collection[str]) -> bool:
@@ -74,7 +76,7 @@ def _is_own_key(url: str, topology: str, keys: Collection[str]) -> bool:
 
 @click.group("access")
 def access() -> None:
-    """Manage users, roles and their rights for the whole cluster."""
+    """Manage users, roles and their permissions for the whole cluster."""
 
 
 @access.command("show")
@@ -91,9 +93,9 @@ def show(as_json: bool, **place: Any) -> None:
         roles = [_role_row(one, usage[one.name]) for one in policy.roles]
         emit_json("nokv.access.v1", {"enabled": policy.enabled, "roles": roles, "users": users})
         return
-    click.echo("access rights are enabled" if policy.enabled else "access rights are disabled: allowed keys may do all")
+    click.echo("access control is enabled" if policy.enabled else "access control is disabled: allowed keys may do all")
     if policy.roles:
-        click.echo("\n" + table(("ROLE", "RIGHTS"), [(one.name, rights_text(one)) for one in policy.roles]))
+        click.echo("\n" + table(("ROLE", "PERMISSIONS"), [(one.name, rights_text(one)) for one in policy.roles]))
     if limited := [_usage_cells(one, usage[one.name]) for one in policy.roles if one.has_limits]:
         click.echo("\n" + table(("ROLE", "REQUESTS/S", "STORED BYTES"), limited))
     if policy.users:
@@ -119,14 +121,14 @@ def enable(**place: Any) -> None:
     """Apply users and roles from now on. Keys without a user lose all access. Use the key of an administrator."""
     with connected(**place) as cluster:
         cluster.enable()
-    click.echo("access rights are enabled")
+    click.echo("access control is enabled")
 
 
 @access.command("disable")
 @yes_option
 @cluster_options
 def disable(yes: bool, **place: Any) -> None:
-    """Give all rights to the keys in clients.allow again, and none to other keys. Users and roles stay stored.
+    """Give all permissions to the keys in clients.allow again, and none to other keys. Users and roles stay stored.
 
     The command is refused if that list has no key of an administrator, unless you use the key of a node.
     """
@@ -135,9 +137,9 @@ def disable(yes: bool, **place: Any) -> None:
         names = [one.name for one in policy.users if one.keys]
         if policy.enabled and names:
             warn(f"users lose all access to each node whose clients.allow lacks their keys: {', '.join(names):.500}")
-            ask_to_continue("Disable the access rights?", yes=yes)
+            ask_to_continue("Disable access control?", yes=yes)
         cluster.disable()
-    click.echo("access rights are disabled")
+    click.echo("access control is disabled")
 
 
 # ---- roles ----------------------------------------------------------------------------------------------------------
@@ -187,7 +189,7 @@ def _take_rights(given: dict[str, Any], *, required: bool) -> dict[str, Any]:
     for name in ("read", "write"):
         rights[name] += [b""] * given.pop(f"{name}_all")
     if required and not any(rights.values()):
-        raise click.UsageError("no right was given: use --read, --write, --monitor, --gateway or --admin")
+        raise click.UsageError("no permission was given: use --read, --write, --monitor, --gateway or --admin")
     return rights
 
 
@@ -227,7 +229,7 @@ def _limit_options[Command: Callable[..., Any]](command: Command) -> Command:
 @_limit_options
 @cluster_options
 def add_role(name: str, max_rate: int | None, max_bytes: int | None, **given: Any) -> None:
-    """Create the role NAME with these rights and limits."""
+    """Create the role NAME with these permissions and limits."""
     rights = _take_rights(given, required=False)
     with connected(**given) as cluster:
         cluster.add_role(name, **rights, max_rate=max_rate or 0, max_bytes=max_bytes or 0)
@@ -253,7 +255,7 @@ def limit_role(name: str, max_rate: int | None, max_bytes: int | None, **place: 
 @_rights_options
 @cluster_options
 def grant_rights(name: str, **given: Any) -> None:
-    """Add rights to the role NAME."""
+    """Add permissions to the role NAME."""
     rights = _take_rights(given, required=True)
     with connected(**given) as cluster:
         cluster.grant(name, **rights)
@@ -266,7 +268,7 @@ def grant_rights(name: str, **given: Any) -> None:
 @yes_option
 @cluster_options
 def revoke_rights(name: str, yes: bool, **given: Any) -> None:
-    """Take rights from the role NAME. Give prefixes exactly as they were granted."""
+    """Take permissions from the role NAME. Give prefixes exactly as they were granted."""
     rights = _take_rights(given, required=True)
     with connected(**given) as cluster:
         if rights["admin"]:

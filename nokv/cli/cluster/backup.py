@@ -505,7 +505,7 @@ def restore(
         for added in _setup_texts(plan.setup):
             click.echo(f"added {added}")
         if plan.setup.enables_access:
-            click.echo("enabled the access rights")
+            click.echo("enabled access control")
     return EXIT_FINE
 
 
@@ -529,7 +529,7 @@ def _plan_text(plan: RestorePlan) -> str:
     ]
     lines += [f"would add {added}" for added in _setup_texts(plan.setup)]
     if plan.setup.enables_access:
-        lines.append("would enable the access rights")
+        lines.append("would enable access control")
     if expected.expired:
         lines.append(f"would skip {counted(expected.expired, 'key')} whose values have expired")
     lines += [f"would leave alone {range_text(keys.start, keys.end)}" for keys in expected.missing]

@@ -197,7 +197,7 @@ def holds(url: str, topology: str, released: str | None, yes: bool, timeout: flo
                 db.cluster.release_hold(released)
                 found = db.cluster.holds()
                 if any(hold.name == released for hold in found):
-                    text = "is still there: its owner has renewed it, or this user lacks the right admin"
+                    text = "is still there: its owner has renewed it, or this user lacks the permission admin"
                     raise CommandError(f"the hold {released!r} {text}", EXIT_DEGRADED)
                 click.echo(f"released {released!r}", err=True)
     except nokv.UnreachableError as error:

@@ -281,7 +281,7 @@ def _run(group: click.Group, name: str, given: Sequence[str]) -> int:
         return EXIT_USAGE
     except click.ClickException as error:
         click.echo(f"error: {error.format_message()}", err=True)
-        # Any command can lack a right, so this exit code is chosen here for all commands.
+        # Any command can lack a permission, so this exit code is chosen here for all commands.
         if getattr(error.__cause__, "code", None) == "permission_denied":
             return EXIT_DENIED
         return error.ending if isinstance(error, CommandError) else EXIT_UNEXPECTED

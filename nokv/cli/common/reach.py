@@ -103,7 +103,7 @@ class Reach:
         """The nodes and regions of the cluster. If no node answers, only the addresses that were given.
 
         Raises:
-            CommandError: the key has no rights.
+            CommandError: the key has no permissions.
         """
         if (cluster := self._find_in_pages(STATUS_PAGE_PATH, timeout_ms // 2)) is not None:
             return cluster
@@ -190,7 +190,7 @@ class Reach:
         seconds old.
 
         Raises:
-            CommandError: the key lacks the right to monitor.
+            CommandError: the key lacks the permission to monitor.
         """
 
         ask = partial(self._statuses, regions=regions, timeout_ms=timeout_ms, summary=summary, current=current)
@@ -246,7 +246,7 @@ def answers_of(asked: Mapping[str, StatusReply | AdminError]) -> dict[str, Statu
     running.
 
     Raises:
-        CommandError: the key lacks the right to monitor.
+        CommandError: the key lacks the permission to monitor.
     """
     has_status = any(isinstance(one, StatusReply) for one in asked.values())
     return {at: _reason(one, has_status) if isinstance(one, AdminError) else one for at, one in asked.items()}

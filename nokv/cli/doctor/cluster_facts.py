@@ -48,7 +48,7 @@ def cluster_facts(
     URL (`seeds`) are asked.
 
     Raises:
-        CommandError: the key lacks the right to monitor.
+        CommandError: the key lacks the permission to monitor.
     """
     seen = [address_of(store) for store in (*seeds, *known)]
     directory = stable_directory(lambda: _directory(admin, seen, timeout_ms))

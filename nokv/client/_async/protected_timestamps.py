@@ -167,8 +167,8 @@ class ProtectedTimestamps(Forkable):
                 if reader.ts <= ts:
                     self._readers.remove(key)  # its versions may be gone, so there is nothing to protect
             return
-        # The control plane may accept a hold later, when other holds have ended or the user has its rights again. So
-        # these errors do not end the attempts.
+        # The control plane may accept a hold later, when other holds have ended or the user has its permissions again.
+        # So these errors do not end the attempts.
         may_pass = isinstance(error, (LimitError, *ACCESS_ERRORS))
         self._refused = not (error.retryable or error.outcome == "unknown" or may_pass)
         txn_log.debug("cannot hold the safe point of garbage collection: %s", error)

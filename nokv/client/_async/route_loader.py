@@ -53,7 +53,7 @@ class RouteLoader:
         Raises:
             ConnectError: no node answered within connect_timeout.
             AuthError: the nodes refuse the client's key, or the client refuses theirs.
-            PermissionDeniedError: the client's key has no rights.
+            PermissionDeniedError: the client's key has no permissions.
             ProtocolError: the nodes belong to another cluster or have another protocol version.
         """
         while not self._cache.knows_stores:

@@ -35,6 +35,8 @@ def raise_if_not_found(detail: ErrorDetail) -> None:
     unknown.
     """
     if isinstance(detail, TxnNotFound) and detail.withheld:
-        raise StatusWithheldError("permission denied: the status of a transaction needs the right to write its primary")
+        raise StatusWithheldError(
+            "permission denied: the status of a transaction needs the permission to write its primary"
+        )
     if isinstance(detail, TxnNotFound | KeyIsLocked):
         raise TxnNotFoundError("the transaction is not known")

@@ -145,7 +145,7 @@ async def function(_call: Call, request: Request) -> Reply:
 
 
 async def acl(call: Call, request: Request) -> Reply:
-    """ACL WHOAMI. Users and rights are managed in the cluster."""
+    """ACL WHOAMI. Users and permissions are managed in the cluster."""
     match request[1].upper(), request[2:]:
         case b"WHOAMI", []:
             return call.session.login.name.encode()
@@ -296,7 +296,7 @@ def _filtered(kind: bytes, word: bytes) -> Iterable[bytes]:
 
 
 async def info(call: Call, request: Request) -> Reply:
-    """INFO: all sections, or the requested ones. The counters of all connections need the right to monitor."""
+    """INFO: all sections, or the requested ones. The counters of all connections need the permission to monitor."""
     session = call.session
     identity = call.services.identity
     metrics = session.metrics

@@ -150,8 +150,8 @@ class _Run:
     async def _prefetch(self, keys: set[bytes]) -> None:
         """Read in one round trip what the script will need if it calls the same commands as in its last run.
 
-        Only commands on the declared `keys` count, because the rights for these keys are checked, and the transaction
-        has read them anyway.
+        Only commands on the declared `keys` count, because the permissions for these keys are checked, and the
+        transaction has read them anyway.
         """
         words = dict(enumerate(self._request[:TRACED_WORDS_MAX]))
         requests = [
@@ -283,7 +283,7 @@ async def evaluate(call: Call, request: Request) -> Reply:
             raise CommandError("ERR wrong number of keys or arguments for this script")
         if _is_read_only(request):
             raise CommandError("ERR Write commands are not allowed from read-only scripts.")
-        # All built-in scripts read and write their key, so they need the same rights as GETDEL.
+        # All built-in scripts read and write their key, so they need the same permissions as GETDEL.
         call.session.login.check((b"GETDEL", request[3]), call.database)
         return await builtin.run(call, request[3], request[4:])
     cache = call.services.scripts

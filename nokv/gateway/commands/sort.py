@@ -1,5 +1,5 @@
 """SORT and SORT_RO. The keys of BY, GET and STORE are not among the keys of the request, so this module puts them into
-the database, checks the rights on them and loads them."""
+the database, checks the permissions on them and loads them."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field

@@ -57,7 +57,7 @@ class KeyCounts:
                 if keys:
                     fields[f"db{number}"] = f"keys={keys},expires={expires},avg_ttl={sum_ms // max(1, expires)}"
             self._fields = fields
-        except nokv.NokvError, TimeoutError:  # the gateway's user may lack the right to all keys
+        except nokv.NokvError, TimeoutError:  # the gateway's user may lack the permission to all keys
             self._fields, self._due_s = {}, monotonic() + RETRY_S
 
     async def _pace(self, since_s: float) -> float:

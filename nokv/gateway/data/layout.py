@@ -6,7 +6,7 @@
     name FENCE                              never has a value; makes sweeps conflict with restores
     SWEEPS time generation digest           a Sweep: elements to remove from that time on
 
-- All keys of a collection begin with its name. So rights, quotas and backups of a prefix cover it.
+- All keys of a collection begin with its name. So permissions, quotas and backups of a prefix cover it.
 - Each change of a collection writes its metadata. So a transaction depends on no element, only on the metadata.
 - A new collection has a new random *generation*, so it never sees the elements of an earlier collection of its name.
   Deleting the metadata is therefore enough to delete a collection.

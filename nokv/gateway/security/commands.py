@@ -1,9 +1,10 @@
-"""The rights that a command needs. They follow from its entry in COMMAND_INFO, so a new command is checked too.
+"""The permissions that a command needs. They follow from its entry in COMMAND_INFO, so a new command is checked too.
 
-- A key needs the right to write, unless the entry marks it as read-only.
-- A command that writes without naming keys needs the right to write all keys of its databases.
-- A channel counts as a key of database 0: publishing needs the right to write, and subscribing the right to read.
-- Commands that list keys need no right: they read only the ranges that the user may read (commands/keys.py).
+- A key needs the permission to write, unless the entry marks it as read-only.
+- A command that writes without naming keys needs the permission to write all keys of its databases.
+- A channel counts as a key of database 0: publishing needs the permission to write, and subscribing the permission to
+  read.
+- Commands that list keys need no permission: they read only the ranges that the user may read (commands/keys.py).
 """
 
 from collections.abc import Iterable, Sequence
@@ -35,12 +36,12 @@ def needs_login(request: Sequence[bytes]) -> bool:
 
 
 def check_rights(rights: Rights, request: Sequence[bytes], database: Database) -> None:
-    """Check that these rights allow a request.
+    """Check that these permissions allow a request.
 
     REQUIRES: the command exists, has a valid number of words, and its keys contain the prefix of their database.
 
     Raises:
-        PermissionRefusedError: the rights do not allow the request.
+        PermissionRefusedError: the permissions do not allow the request.
     """
     name = request[0].upper()
     entry = COMMAND_INFO[name]

@@ -1,7 +1,7 @@
 """The user of one connection.
 
-A login stores the name and the hash that the password has matched, and no rights. So changed rights apply to the next
-command, and the login ends when the password is changed or the user is removed.
+A login stores the name and the hash that the password has matched, and no permissions. So changed permissions apply to
+the next command, and the login ends when the password is changed or the user is removed.
 """
 
 from collections.abc import Sequence
@@ -20,7 +20,9 @@ from nokv.gateway.security.users import Account, Users
 
 DEFAULT_USER: Final = "default"
 """The user of AUTH with one argument, and the name of a connection that has not logged in."""
-OUTDATED: Final = ClusterError("CLUSTERDOWN the gateway cannot read the current rights: the command was not executed")
+OUTDATED: Final = ClusterError(
+    "CLUSTERDOWN the gateway cannot read the current permissions: the command was not executed"
+)
 _CAUSES: Final = {
     "TRYAGAIN": "the cluster is busy, or did not answer in time",
     "CLUSTERDOWN": "the cluster cannot be reached",
@@ -128,7 +130,7 @@ class Login:
         """Check that the connection may execute a request. See `check_rights` for the arguments.
 
         Raises:
-            PermissionRefusedError: the connection lacks a login or a right. The caller logs the refusal.
+            PermissionRefusedError: the connection lacks a login or a permission. The caller logs the refusal.
         """
         if self.is_missing and needs_login(request):
             raise PermissionRefusedError("NOAUTH Authentication required.")
@@ -139,7 +141,7 @@ class Login:
         self._shared.metrics.denials += 1
         fields = {"user": self._name, "command": command.decode().lower(), **error.fields}
         if not self.is_missing:
-            message = f"command refused: user {self._name} lacks the right"
+            message = f"command refused: user {self._name} lacks the permission"
         elif self._name:
             message = f"command refused: user {self._name} was removed or has another password"
         else:

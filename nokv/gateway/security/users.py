@@ -1,8 +1,8 @@
 """The gateway's copy of the cluster's users. It is read from the control plane every second, so that checking a command
 needs no request.
 
-- A user has at most the rights of the gateway's own key. Otherwise the gateway would send calls that a node refuses,
-  and the calls of other users in the same request would fail too.
+- A user has at most the permissions of the gateway's own key. Otherwise the gateway would send calls that a node
+  refuses, and the calls of other users in the same request would fail too.
 - If logins are required and the copy could not be refreshed for OUTDATED_S, no command on keys starts. So a withdrawn
   right ends in time even if the gateway reaches the regions but not the control plane.
 """
@@ -30,7 +30,7 @@ _ALL: Final = Role("", (b"",), (b"",), monitor=True)
 
 
 class Account(NamedTuple):
-    """A user who has a password, with the rights that the user has at this gateway."""
+    """A user who has a password, with the permissions that the user has at this gateway."""
 
     name: str
     password_hash: str
@@ -44,7 +44,7 @@ class Users:
 
     Args:
         now: a clock that continues while the machine sleeps, in seconds.
-        always_required: connections must log in even while the cluster's access rights are disabled.
+        always_required: connections must log in even while the cluster's access control is disabled.
     """
 
     def __init__(self, now: Callable[[], float], *, always_required: bool = False) -> None:
@@ -85,7 +85,7 @@ class Users:
 
     @property
     def is_outdated(self) -> bool:
-        """Whether rights apply and may have been withdrawn without the gateway's knowledge."""
+        """Whether permissions apply and may have been withdrawn without the gateway's knowledge."""
         return self.login_required and not self.reaches_quorum
 
     async def refresh(self, read: Callable[[], Awaitable[AccessReply]]) -> None:
@@ -121,7 +121,7 @@ class Users:
 
     def _apply(self, reply: AccessReply) -> None:
         policy = reply.policy
-        own = policy.user(reply.user) if policy.enabled else None  # the key of a node has no user and all rights
+        own = policy.user(reply.user) if policy.enabled else None  # the key of a node has no user and all permissions
         limit = _ALL if own is None else _joined_role(policy, own)
         rates = self._updated_rates(policy)
         self.accounts = {
@@ -161,7 +161,7 @@ class Users:
 
 
 def _joined_role(policy: AccessPolicy, user: User) -> Role:
-    """One role with the user's rights to read, write and monitor."""
+    """One role with the user's permissions to read, write and monitor."""
     roles = [role for role in policy.roles if role.name in user.roles]
     if any(role.admin for role in roles):
         return _ALL
@@ -171,9 +171,9 @@ def _joined_role(policy: AccessPolicy, user: User) -> Role:
 
 
 def _limited(role: Role, limit: Role) -> Rights:
-    """The rights of a role, reduced to the keys that `limit` allows too.
+    """The permissions of a role, reduced to the keys that `limit` allows too.
 
-    The right to monitor is not reduced, because it concerns only the gateway itself.
+    The permission to monitor is not reduced, because it concerns only the gateway itself.
     """
     return Rights([Role("", _common(role.read, limit.read), _common(role.write, limit.write), monitor=role.monitor)])
 

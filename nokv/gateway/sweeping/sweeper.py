@@ -94,7 +94,7 @@ async def _carry_out(db: AsyncClient, keys: list[bytes], now_ms: int, step_keys:
     step = partial(_step, db=db, keys=keys, now_ms=now_ms, limit=max(1, step_keys // len(keys) - OTHER_KEYS))
     attempts = partial(db.attempts, timeout=STEP_TIMEOUT_S, isolation="snapshot", lazy=True)
     if len(keys) == 1:
-        # Leave a sweep outside this gateway's rights to a gateway that may write its keys.
+        # Leave a sweep outside this gateway's permissions to a gateway that may write its keys.
         with suppress(nokv.PermissionDeniedError):
             while await attempts().run(step):
                 pass

@@ -6,7 +6,7 @@ subscribers has one watch of all these records:
 - A watch returns each commit once and in order, whatever happens to nodes. `number` orders the messages of one commit.
 - The watch begins before the first subscription is confirmed. Further subscriptions need no request.
 - No message is skipped silently: if the watch cannot continue, the subscribers are disconnected.
-- The right to read a channel is checked for each message.
+- The permission to read a channel is checked for each message.
 """
 
 import asyncio
@@ -58,7 +58,7 @@ PATTERN_FACTOR: Final = 16
 A compiled pattern takes about PATTERN_FACTOR more bytes for each byte of its text.
 """
 RIGHTS_PAUSE_S: Final = 0.1
-"""While the gateway's copy of the rights is outdated, `deliver` holds messages back, and retries at this interval."""
+"""While the gateway's permissions are outdated, `deliver` holds messages back, and retries at this interval."""
 SUBJECT: Final = b"subscriptions"
 COUNTS_PAUSE_S: Final = 0.5
 """The shortest time between two writes of the note with the subscriber counts, and between two reads of these notes for
@@ -91,7 +91,7 @@ class Topic(NamedTuple):
 class Counts(NamedTuple):
     """The subscribers of a gateway.
 
-    The subscribers of a pattern are listed by user, because the user's rights decide which channels the pattern
+    The subscribers of a pattern are listed by user, because the user's permissions decide which channels the pattern
     matches.
     """
 

@@ -1,5 +1,5 @@
 """Users and roles in the manifest process: it answers the requests that manage them, hides keys in its replies, and
-tells the routers whether this replica of group 0 has the current rights.
+tells the routers whether this replica of group 0 has the current permissions.
 
 The routers have checked each request before it arrives here (nokv.router.guard). The rules are in `nokv.access`.
 """
@@ -89,7 +89,7 @@ class AccessDriver:
 
     @property
     def may_be_enabled(self) -> bool:
-        """Whether access rights are enabled, or may have been enabled by a change that this replica still lacks."""
+        """Whether access control is enabled, or may have been enabled by a change that this replica still lacks."""
         return self._callers.policy.enabled or self.freshness is not Freshness.CURRENT
 
     @property
@@ -155,7 +155,7 @@ class AccessDriver:
         return self._callers.of(key, is_node=is_node)
 
     def must_wait(self, address: bytes, kind: int) -> bool:
-        """Whether a client's request must be refused for now, because this process may have outdated rights.
+        """Whether a client's request must be refused for now, because this process may have outdated permissions.
 
         Requests for the status are an exception while the node has found no leader since its start, because the
         operator must be able to see this problem. `shown` removes the keys from such a status.
@@ -190,7 +190,7 @@ class AccessDriver:
         caller = self.caller(address)
         records = self._state.records
         if not caller.rights.admin:  # the router has checked this right too, but its policy may be older
-            return denial(f"{caller.title} may not do this without the right admin")
+            return denial(f"{caller.title} may not do this without the permission admin")
         try:
             changes = record_changes(records, change)
             self._check_new_keys(change)
@@ -206,16 +206,16 @@ class AccessDriver:
         return changes
 
     def _check_new_keys(self, change: AccessChange) -> None:
-        """Refuse to give a user the key of a node. Such a user would have all rights, whatever its roles are."""
+        """Refuse to give a user the key of a node. Such a user would have all permissions, whatever its roles are."""
         if isinstance(change, AddUser | ChangeUser):
             keys = change.user.keys if isinstance(change, AddUser) else change.add_keys
             if store := next((one for one in self._state.stores() if one.server_key in keys), None):
-                reason = f"the key is that of node {store.id}, which has all rights: use `nokv-node keygen client`"
+                reason = f"the key is that of node {store.id}, which has all permissions: use `nokv-node keygen client`"
                 raise PolicyError("key", reason)
 
     def _check_enabling(self, address: bytes) -> None:
-        """Refuse to enable access rights unless the sender keeps its own rights. This check proves that the key of an
-        administrator was entered correctly."""
+        """Refuse to enable access control unless the sender keeps its own permissions. This check proves that the key
+        of an administrator was entered correctly."""
         if not self._has_curve:
             raise PolicyError("change", "the nodes have no CURVE keys, so they cannot recognise users")
         (key, is_node) = self._key(address)
@@ -226,7 +226,7 @@ class AccessDriver:
             raise PolicyError("change", reason)
 
     def _check_disabling(self, address: bytes) -> None:
-        """Refuse to disable access rights if no administrator could connect afterwards to enable them again. A request
+        """Refuse to disable access control if no administrator could connect afterwards to enable it again. A request
         with the key of a node passes, because a node always accepts its own key."""
         policy = self._callers.policy
         is_allowed = self._is_allowed_client

@@ -120,8 +120,8 @@ async def async_work[V](
 
     Raises:
         TypeError, UsageError: an argument is invalid.
-        NokvError: a retry cannot help, or the worker has started without the rights for a queue. With `until_idle`,
-            also an outage or lost rights.
+        NokvError: a retry cannot help, or the worker has started without the permissions for a queue. With
+            `until_idle`, also an outage or lost permissions.
     """
     checked: list[AsyncQueue[V]] = checked_queues(queues, AsyncQueue, hint=WORK_HINT)
     if handler is None and isinstance(queues, Mapping):

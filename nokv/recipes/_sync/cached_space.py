@@ -6,7 +6,8 @@
 The copy begins with a snapshot. The watch starts at the snapshot's timestamp, so no change is missed. The snapshot
 stays open until the watch has read its backlog, because a long load may already have passed `gc.lifetime_ms`. If the
 program pauses for so long that garbage collection removes unread changes, or if the cluster is founded again, the copy
-is loaded again. If the right to read is withdrawn, the watch starts again at its position when the right has returned.
+is loaded again. If the permission to read is withdrawn, the watch starts again at its position when the permission has
+returned.
 
 The age of the copy is measured without comparing clocks: the helper (the background thread or task that follows the
 changes) requests a timestamp from the cluster and records the local time of the request. As soon as the watch has
@@ -47,7 +48,7 @@ from nokv.recipes.local_copy import LocalCopy, Undecodable, Update
 RETRY_S: Final = 0.5
 """Pause after a transient failure. The failed request has already waited for the cluster."""
 DENIED_RETRY_S: Final = 2.0
-"""Pause after a refusal for lack of rights. A `refresh` ends the pause."""
+"""Pause after a refusal for lack of permissions. A `refresh` ends the pause."""
 MEASURE_S: Final = 0.25
 """Shortest time between two measurements of the age."""
 LOOP_HAS_ENDED: Final = "its event loop has ended: start it in the loop that reads it, or call refresh() in that loop"
@@ -112,7 +113,7 @@ class CachedSpace[K, V](LocalCopy[K, V]):
         self._failure: NokvError | None = None
         """The error that has ended the updates for good."""
         self._denial: NokvError | None = None
-        """The latest refusal for lack of rights. The right may have returned since."""
+        """The latest refusal for lack of permissions. The right may have returned since."""
         self._is_awaited = False
         """Whether a `refresh` has begun since the refusal in `_denial`."""
 
@@ -185,7 +186,7 @@ class CachedSpace[K, V](LocalCopy[K, V]):
         Raises:
             TimeoutError: the changes did not arrive within the client's timeout.
             UsageError: the copy is not open.
-            NokvError: the cluster cannot be reached, the user lacks the right, or the copy is not updated any more.
+            NokvError: the cluster cannot be reached, the user lacks the permission, or the updates have ended.
         """
         if type(max_age) is not float and type(max_age) is not int:  # programs refresh before each read
             max_age = checked_seconds("max_age", max_age)

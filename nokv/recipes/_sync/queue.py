@@ -314,7 +314,7 @@ class Queue[V](Iterator[Job[V]]):
         except PermissionDeniedError as error:
             if error.outcome != "not_applied" or not receipt:
                 raise
-            self._may_write_receipts = False  # the user may have rights only for the keys of jobs
+            self._may_write_receipts = False  # the user may have permissions only for the keys of jobs
             self._enqueue(jobs, lane)
 
     def size(self) -> int:
@@ -583,7 +583,8 @@ class Queue[V](Iterator[Job[V]]):
         except DeclinedError:
             raise no_job_error() from None
         except PermissionDeniedError:
-            # `work` waits until its access returns. The right to write tickets may return too, so try tickets again.
+            # `work` waits until its access returns. The permission to write tickets may return too, so try tickets
+            # again.
             self._hints.may_write_tickets = True
             raise
 

@@ -123,8 +123,8 @@ def work[V](
 
     Raises:
         TypeError, UsageError: an argument is invalid.
-        NokvError: a retry cannot help, or the worker has started without the rights for a queue. With `until_idle`,
-            also an outage or lost rights.
+        NokvError: a retry cannot help, or the worker has started without the permissions for a queue. With
+            `until_idle`, also an outage or lost permissions.
     """
     checked: list[Queue[V]] = checked_queues(queues, Queue, hint=WORK_HINT)
     if handler is None and isinstance(queues, Mapping):

@@ -267,8 +267,8 @@ class LockCleanup:
 
     def hurry(self, region_id: RegionId) -> None:
         """Scan for expired locks at once, without waiting GRACE_MS after their expiry. A lock has blocked a user who
-        lacks the right to resolve it. The user's client repeats its request, so this method is called until the lock is
-        gone."""
+        lacks the permission to resolve it. The user's client repeats its request, so this method is called until the
+        lock is gone."""
         if region_id in self._replicas:
             scans = self._scans_of(region_id)
             scans.next_expired_scan_ms = scans.grace_ms = 0

@@ -6,7 +6,7 @@ or a commit in the future, all writes of the region would commit in the future, 
   the next commit waits for a new timestamp, even if its client has already taken a timestamp.
 - The client of a stamped write may have fetched the start_ts in advance. The write waits at the leader for a new
   timestamp (timestamps/write_timestamps.py).
-- With access rights, the estimate of the oracle's time also limits commit timestamps and the lives of locks.
+- With access control, the estimate of the oracle's time also limits commit timestamps and the lives of locks.
 """
 
 from typing import Final
@@ -45,10 +45,10 @@ class TimestampPolicy:
     ) -> bool:
         """Keep a request if the oracle must confirm its timestamp first (timestamps/issued_timestamps.py).
 
-        A write reads at its start_ts, so the writes of users with limited rights are checked too. If possible, such a
-        write waits for a new timestamp instead of a confirmation. The new timestamp also proves that start_ts was
-        issued, and keeps the order of writes. With `gc.by_clients`, the reads of other clients are not checked, because
-        a test chooses safe points in the future and must read above them.
+        A write reads at its start_ts, so the writes of users with limited permissions are checked too. If possible,
+        such a write waits for a new timestamp instead of a confirmation. The new timestamp also proves that start_ts
+        was issued, and keeps the order of writes. With `gc.by_clients`, the reads of other clients are not checked,
+        because a test chooses safe points in the future and must read above them.
 
         REQUIRES: the oracle is not known to have issued the timestamp.
         """
@@ -79,8 +79,8 @@ class TimestampPolicy:
                 return True
             proposals.note_read(self._issued.passed_ts())
 
-        # A user with limited rights may have made up the start timestamp. If the oracle has not confirmed it yet, the
-        # write waits for a new timestamp, against which its start timestamp is checked.
+        # A user with limited permissions may have made up the start timestamp. If the oracle has not confirmed it yet,
+        # the write waits for a new timestamp, against which its start timestamp is checked.
         is_unconfirmed = write.footprint.read_ts > self._issued.limit_ts
         return is_unconfirmed and not is_prewrite and bool(self._users.at(write.address))
 
@@ -159,7 +159,7 @@ class TimestampPolicy:
     # ---- commands ----------------------------------------------------------------------------------------------------
 
     def prewrite_command(self, write: IncomingWrite, prewrite: PrewriteRequest) -> bytes:
-        """The frame to propose for a prewrite. The locks of a user with limited rights must block no earlier read."""
+        """The frame to propose for a prewrite. The locks of a limited user must block no earlier read."""
         if not self._users.at(write.address):
             return write.frame.whole
         oracle_ms = self._oracle_clock.time_ms(write.now_ms)

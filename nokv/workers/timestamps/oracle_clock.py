@@ -1,4 +1,4 @@
-"""A worker's estimate of the oracle's time. With access rights, it limits commit timestamps and the lives of locks.
+"""A worker's estimate of the oracle's time. With access control, it limits commit timestamps and the lives of locks.
 Timestamps of reads are checked exactly (issued_timestamps.py).
 
 The estimate never depends on timestamps of clients, which could raise it step by step. An estimate that is too low only

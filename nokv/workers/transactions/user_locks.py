@@ -23,7 +23,7 @@ from nokv.proto.kv import KvRequest, PrewriteRequest, PrewriteUpdatesRequest, Tx
 from nokv.workers.state.undecided import UndecidedTxns
 
 LOCK_LIFE_MS_MAX: Final = 25_000
-"""Longest time from a prewrite to the expiry of its lock while access rights are enabled. Clients ask for at most 20 s,
+"""Longest time from a prewrite to the expiry of its lock while access control is enabled. Clients ask for at most 20 s,
 and a backup waits 30 s."""
 OLD_MS: Final = 10_000
 """Age from which a transaction counts as old, which is the default timeout of transactions.

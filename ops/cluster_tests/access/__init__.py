@@ -1,1 +1,1 @@
-"""Programs that check access rights on a real cluster, and measure what they cost."""
+"""Programs that check access control on a real cluster, and measure what they cost."""

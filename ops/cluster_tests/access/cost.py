@@ -1,6 +1,7 @@
-"""Measures the CPU time that the checks of access rights add to a request, on three nodes with CURVE.
+"""Measures the CPU time that the checks of access control add to a request, on three nodes with CURVE.
 
-One client runs each case in rounds, with rights disabled and enabled in turn. Its user, one of 100, has 20 prefixes.
+One client runs each case in rounds, with permissions disabled and enabled in turn. Its user, one of 100, has 20
+prefixes.
 
 The routers make the checks. Their CPU time is measured relative to that of the other processes, which do the same work
 in both modes, so a change of the machine's speed cancels out. `share` is the added time as a part of the CPU time of a
@@ -59,7 +60,7 @@ class Options(Struct, frozen=True):
 
 
 class Cost(Struct):
-    """The medians of one case. `request_us`: with rights enabled."""
+    """The medians of one case. `request_us`: with permissions enabled."""
 
     request_us: float
     added_us: float
@@ -111,7 +112,7 @@ async def measure(url: str, call: Call, tasks: int, seconds: float, pids: dict[s
 
 
 def cost_of(pairs: list[tuple[Sample, Sample]]) -> Cost:
-    """Compare the samples without and with rights."""
+    """Compare the samples without and with permissions."""
     added = [on.routers - off.routers * (sum(on) - on.routers) / (sum(off) - off.routers) for off, on in pairs]
     rounds = list(zip(added, (on for _off, on in pairs), strict=True))
     return Cost(
@@ -129,7 +130,7 @@ def run(options: Options, *, log: Log) -> Report:
     with LocalCluster(nodes=3, workers=1, regions=1, curve=True) as cluster, Users(cluster) as users:
         assert cluster.keys is not None
         url, access = users.add("app", write=PREFIXES), users.admin.access
-        for directory in cluster.keys.node_dirs:  # for the rounds without rights
+        for directory in cluster.keys.node_dirs:  # for the rounds without permissions
             allow(directory / CLIENTS_ALLOW, users.keys["app"].public.decode())
         for number in range(USERS - 2):
             access.add_user(f"user-{number}", keys=[new_pair().public.decode()], roles=["app"])

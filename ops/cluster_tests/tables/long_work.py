@@ -1,6 +1,6 @@
 """Long work on a table beside live traffic: `update` of all `--records`, then one transaction of `--together` records.
 
-Three nodes with access rights have the table in eight regions. An ordinary user does the work with an asyncio client,
+Three nodes with access control have the table in eight regions. An ordinary user does the work with an asyncio client,
 beside `--rate` single updates a second, a watch and a continuous backup. A leader is killed in each of the two steps.
 
 The run passes if each record is changed once by each step, no single update is lost, the watch sees the transaction,

@@ -55,7 +55,7 @@ def test_users_and_settings_of_the_cluster_stay_and_no_user_gets_other_rights() 
     plan = plan_setup(WITH_USERS, target, warnings.append, users=True, settings=True)
     assert (plan.users, plan.settings, len(warnings)) == (["shop"], {"schedule.leader_zone": "b"}, 2)
     target = Setup(False, policy=AccessPolicy(roles=(Role("shop", admin=True),)))
-    with pytest.raises(BackupRefusedError, match="user shop would get other rights"):
+    with pytest.raises(BackupRefusedError, match="user shop would get other permissions"):
         plan_setup(WITH_USERS, target, warnings.append, users=True, settings=False)
 
 

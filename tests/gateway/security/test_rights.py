@@ -305,6 +305,6 @@ async def test_refusals_are_logged_with_the_user(caplog: pytest.LogCaptureFixtur
     replies: list[Reply] = await gateway('GET "other\\n"', "GET other/k", session=await logged_in(gateway, "app"))
     assert all(isinstance(reply, ErrorReply) for reply in replies) and gateway.metrics.denials == 2
     (record,) = caplog.records
-    assert record.getMessage() == "command refused: user app lacks the right"
+    assert record.getMessage() == "command refused: user app lacks the permission"
     fields = {"client": "192.0.2.1:5000", "user": "app", "command": "get", "key": "hex:6f746865720a"}
     assert vars(record)["fields"] == fields

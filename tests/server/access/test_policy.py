@@ -98,9 +98,9 @@ def test_an_invalid_change_is_refused_with_its_cause(change: AccessChange, reaso
     ],
 )
 def test_the_last_administrator_stays_while_rights_are_enabled(change: AccessChange) -> None:
-    with pytest.raises(PolicyError, match="no user with a key would have the right admin"):
+    with pytest.raises(PolicyError, match="no user with a key would have the permission admin"):
         records_after(*SETUP, change)
-    with pytest.raises(PolicyError, match="no user with a key would have the right admin"):
+    with pytest.raises(PolicyError, match="no user with a key would have the permission admin"):
         records_after(*SETUP, SwitchAccess(False), change, SwitchAccess(True))
     records_after(*SETUP, AddRole(Role("root", admin=True)), AddUser(User("bob", (OTHER_KEY,), ("root",))), change)
 

@@ -1,1 +1,1 @@
-"""Calls that manage the cluster: status, regions, rights and the data format."""
+"""Calls that manage the cluster: status, regions, permissions and the data format."""

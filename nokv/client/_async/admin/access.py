@@ -50,7 +50,7 @@ class AsyncAccess:
 
     - UsageError: a name or key is invalid, something to change or remove does not exist, or the cluster would be left
       without an administrator.
-    - PermissionDeniedError: rights are enabled, and the client's user is no administrator.
+    - PermissionDeniedError: access control is enabled, and the client's user is no administrator.
     - UpgradeRequiredError: an absent node keeps an upgraded cluster below data format 7.
     - NokvError: as for a write.
     """
@@ -91,7 +91,8 @@ class AsyncAccess:
         await self.change("enable_access", SwitchAccess(True))
 
     async def disable(self) -> None:
-        """Give all rights to the keys in `clients.allow` again, and none to other keys. Users and roles stay stored.
+        """Give all permissions to the keys in `clients.allow` again, and none to other keys. Users and roles stay
+        stored.
 
         `clients.allow` must have the key of an administrator, unless the client's key is that of a node.
         """
@@ -111,7 +112,7 @@ class AsyncAccess:
         max_rate: int = 0,
         max_bytes: int = 0,
     ) -> None:
-        """Create a role. It is no error if the role exists with the same rights and limits.
+        """Create a role. It is no error if the role exists with the same permissions and limits.
 
         Args:
             read: prefixes of the keys that the role may read; b"": all keys.
@@ -153,7 +154,7 @@ class AsyncAccess:
         admin: bool = False,
         gateway: bool = False,
     ) -> None:
-        """Add rights to a role. See `add_role`."""
+        """Add permissions to a role. See `add_role`."""
         await self.change(
             "grant", GrantRights(new_rights(role_of(role, read, write, monitor=monitor, admin=admin, gateway=gateway)))
         )
@@ -168,7 +169,7 @@ class AsyncAccess:
         admin: bool = False,
         gateway: bool = False,
     ) -> None:
-        """Take rights from a role. Prefixes must be given exactly as they were granted."""
+        """Take permissions from a role. Prefixes must be given exactly as they were granted."""
         await self.change(
             "revoke", RevokeRights(role_of(role, read, write, monitor=monitor, admin=admin, gateway=gateway))
         )

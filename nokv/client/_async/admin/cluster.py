@@ -104,7 +104,7 @@ class AsyncCluster(RegionChanges):
 
         Raises:
             ConnectError: no node answers.
-            PermissionDeniedError: the client's user lacks the right to monitor.
+            PermissionDeniedError: the client's user lacks the permission to monitor.
         """
         with self._begin("status") as ctx:
             routes = await self._routes.load(ctx)

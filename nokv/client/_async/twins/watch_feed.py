@@ -50,10 +50,10 @@ bytes stay in memory if the program stops iterating."""
 IDLE_S: Final = 5.0
 """How long a feed waits for a change before it reads the range anyway, to keep its position recent.
 
-This time also determines how soon an idle watch notices revoked rights ("about 5 s" in docs/operate/access.md).
-nokv/router/guard.py checks the rights when a request arrives, and does not end a request that already waits. So the
-watch fails only with its next request. A client with many ranges waits longer than IDLE_S. Its watches notice within
-about the guard's WAIT_MS_MAX, which limits how long one request waits.
+This time also determines how soon an idle watch notices revoked permissions ("about 5 s" in docs/operate/access.md).
+nokv/router/guard.py checks the permissions when a request arrives, and does not end a request that already waits. So
+the watch fails only with its next request. A client with many ranges waits longer than IDLE_S. Its watches notice
+within about the guard's WAIT_MS_MAX, which limits how long one request waits.
 """
 IDLE_READS_PER_S: Final = 50
 """A client with many ranges waits longer than IDLE_S, so that all its idle feeds together read about this often."""

@@ -107,7 +107,7 @@ class Cluster(RegionChanges):
 
         Raises:
             ConnectError: no node answers.
-            PermissionDeniedError: the client's user lacks the right to monitor.
+            PermissionDeniedError: the client's user lacks the permission to monitor.
         """
         with self._begin("status") as ctx:
             routes = self._routes.load(ctx)

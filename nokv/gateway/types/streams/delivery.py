@@ -63,8 +63,8 @@ def _read_in(request: Request) -> _Read:
 
     if read.keys and has_group and read.group is None:
         raise CommandError("ERR Missing GROUP option for XREADGROUP")
-    # Refuse the request if this parser has found other keys than COMMAND_INFO, because the rights were checked only for
-    # the keys of COMMAND_INFO (security/commands.py).
+    # Refuse the request if this parser has found other keys than COMMAND_INFO, because the permissions were checked
+    # only for the keys of COMMAND_INFO (security/commands.py).
     if not read.keys or read.keys != COMMAND_INFO[request[0].upper()].keys_of(request):
         raise CommandError(SYNTAX_ERROR)
     return read

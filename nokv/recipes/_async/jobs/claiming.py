@@ -221,7 +221,7 @@ class NextJobs[V]:
         except PermissionDeniedError as error:
             if error.outcome != "not_applied":
                 raise
-            # Continue without joining the line: a user without the right to write tickets may still claim jobs.
+            # Continue without joining the line: a user without the permission to write tickets may still claim jobs.
             self.hints.may_write_tickets = False
             self.tried = None
             return None

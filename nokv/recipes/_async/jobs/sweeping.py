@@ -31,7 +31,7 @@ PERIOD_S: Final = 3.0
 PLAIN_PERIOD_S: Final = 30.0
 """The time between sweeps if the last sweep has found no labels."""
 DENIED_PERIOD_S: Final = 600.0
-"""The time between sweeps if the user has no right for the keys of the labels."""
+"""The time between sweeps if the user has no permission for the keys of the labels."""
 CHECK_PERIOD_S: Final = 30.0
 """How often a sweep also checks a page of the schedules that are not due, and of the histories of dead jobs."""
 PAGE_SIZES: Final = (4, 32, *[128] * 16)

@@ -123,7 +123,7 @@ class Lease:
         self._committing: list[Txn] = []
         """Transactions that have locked the key and begun to commit."""
         self._denial = ""
-        """The error text if a renewal was refused for lack of rights. A successful renewal clears the text."""
+        """The error text if a renewal was refused for lack of permissions. A successful renewal clears the text."""
         self.is_guard = False
         """Whether the lease has guarded a transaction. Such a transaction reserves the lease's key after a conflict."""
         self._was_blocked = False

@@ -118,7 +118,7 @@ class NodeSection(Struct, frozen=True, forbid_unknown_fields=True):
     socket path has at most 107 bytes, or 103 on macOS. "": a directory below $RUNTIME_DIRECTORY or the temporary
     directory."""
     topology: str = ""
-    """Path of the cluster's topology file. "": none; the node joins a cluster (`node.join`) or founds one of its
+    """Path of the cluster's topology file. "": none; the node joins a cluster (`node.join`) or bootstraps one of its
     own."""
     pin: str = "auto"
     """CPUs of the workers. auto: one for each worker if the affinity mask sets as many CPUs apart for this node; none;
@@ -127,7 +127,7 @@ class NodeSection(Struct, frozen=True, forbid_unknown_fields=True):
     """Longest duration of an orderly stop, from SIGTERM to SIGKILL. Kubernetes grants 30 s by default."""
     join: str = ""
     """Nodes of a running cluster to join: host:port,host:port or a client URL. Keep it for all later starts: without
-    it, a start that does not find its data (for example because a disk is not mounted) founds a new, empty cluster."""
+    it, a start that does not find its data (for example because a disk is not mounted) bootstraps an empty cluster."""
     routers: Annotated[int, Traits(may_be_zero=True)] = 0
     """Number of router processes, which share the ports for clients and nodes. 0: one for each worker, but only
     one if there are two workers."""

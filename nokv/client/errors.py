@@ -69,7 +69,8 @@ class NokvError(Exception):
         attempts: requests sent.
         elapsed: seconds since the call began.
         trace: the id of the call in the nodes' slow logs, "" if it sent nothing.
-        start_ts, primary: identify a write whose outcome is "unknown"; 0 and b"" if there is none.
+        start_ts: the start timestamp of a write whose outcome is "unknown", or 0.
+        primary: the primary key of that write, or b"".
 
     Check `outcome` before you repeat a write. If it is "unknown", the write may be applied twice, e.g. `add` adds
     twice.
@@ -467,7 +468,7 @@ class WatchCompactedError(NokvError):
 
 
 class HistoryChangedError(WatchCompactedError):
-    """The position of a watch is not from the history of this cluster, e.g. because the cluster was founded again and
+    """The position of a watch is not from the history of this cluster, e.g. because the cluster was rebuilt and
     filled from a backup. The store may differ from what the program has seen, so read a new snapshot.
 
     `earliest` is the store's current timestamp.

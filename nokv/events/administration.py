@@ -37,6 +37,6 @@ FORMAT_RAISED: Final = _manifest(
 FORMAT_BLOCKED: Final = _manifest("data_format_blocked", "warning", "{cause}; {remedy}")
 
 FOUNDERS_AWAITED: Final = _manifest("founders_awaited", "warning", "{cause}; {remedy}")
-FOUNDED: Final = _manifest("cluster_founded", "info", "the cluster is founded")
+FOUNDED: Final = _manifest("cluster_founded", "info", "the cluster is bootstrapped")
 FOUNDED_TWICE: Final = _manifest("cluster_founded_twice", "error", "{cause}; {remedy}")
 LABELS_IMPLAUSIBLE: Final = _manifest("labels_implausible", "warning", "{cause}")

@@ -72,7 +72,7 @@ FOUND_WITHOUT_SET: Final = EventType(
     "with it, nodes that have lost their data may found a second, empty cluster",
 )
 JOIN_IGNORED: Final = EventType(
-    "join_ignored", "info", "this store has founded its cluster: --join has an effect only if its data are missing"
+    "join_ignored", "info", "this node has bootstrapped its cluster: --join applies only if its data are missing"
 )
 CODE_UNUSABLE: Final = EventType(
     "code_unusable",

@@ -1,6 +1,6 @@
 """What a table stores besides its records: the layout of its keys, its definition and annex, and positions of builds.
 
-This is a stored format, which docs/architecture/tables.md describes. A version of NoKV that does not know a field or a
+This is a stored format, whose keys docs/architecture/tables.md lists. A version of NoKV that does not know a field or a
 state of a definition refuses the table, because it could not maintain the indexes. To keep older clients working, a
 definition omits the fields that have their default values. Information that a client may safely ignore is stored under
 a separate key, the *annex*.

@@ -206,7 +206,7 @@ class CodecError(NokvError, ValueError):
     changes: tuple[Any, ...] = ()
 
     def __init__(self, message: str, *, key: bytes = b"") -> None:
-        super().__init__(f"{_key_text(key)}: {message}" if key else message)
+        super().__init__(f"{describe_key(key)}: {message}" if key else message)
         self.key = key
 
 
@@ -571,7 +571,7 @@ def error_of(detail: wire.ErrorDetail) -> NokvError:
         case wire.NotLeader() | wire.EpochNotMatch() | wire.StaleCommand():
             return TransientError(_routing_text(detail), code="routing", region=detail.region_id)
         case wire.ServerIsBusy() if reserved_key(detail):
-            text = f"{_key_text(detail.key)} is reserved by an older transaction ({RESERVE_HINT})"
+            text = f"{describe_key(detail.key)} is reserved by an older transaction ({RESERVE_HINT})"
             return ConflictError(text, key=detail.key)
         case wire.ServerIsBusy() if is_throttling(detail):
             return BusyError(detail.reason, code="throttled", retry_after=detail.retry_after_ms / 1000)
@@ -625,25 +625,25 @@ def error_of(detail: wire.ErrorDetail) -> NokvError:
             text = f"timestamp {detail.ts} is below the safe point {detail.safe_point}"
             return SnapshotTooOldError(text, ts=detail.ts, safepoint=detail.safe_point)
         case wire.KeyIsLocked():
-            text = f"{_key_text(detail.key)} is locked by transaction {detail.start_ts}"
+            text = f"{describe_key(detail.key)} is locked by transaction {detail.start_ts}"
             return LockedError(text, key=detail.key, ttl_left=detail.ttl_ms / 1000)
         case wire.WriteConflict():
-            text = f"{_key_text(detail.key)} has a commit newer than {detail.start_ts}"
+            text = f"{describe_key(detail.key)} has a commit newer than {detail.start_ts}"
             return ConflictError(text, key=detail.key, other_ts=detail.conflict_commit_ts)
         case wire.ReadConflict():
             change = "has changed" if detail.conflict_commit_ts else "has expired"
-            text = f"{_key_text(detail.key)} {change} since transaction {detail.start_ts} has read it ({READ_HINT})"
+            text = f"{describe_key(detail.key)} {change} since transaction {detail.start_ts} has read it ({READ_HINT})"
             return ConflictError(text, key=detail.key, other_ts=detail.conflict_commit_ts)
         case wire.OutOfBounds():
             side = "below the minimum" if detail.value + detail.n < detail.bound else "above the maximum"
-            text = f"{_key_text(detail.key)}: {detail.value} {detail.n:+} is {side} {detail.bound}"
+            text = f"{describe_key(detail.key)}: {detail.value} {detail.n:+} is {side} {detail.bound}"
             return BoundsError(text, key=detail.key, value=detail.value)
         case wire.RolledBack():
             return ConflictError(f"transaction {detail.start_ts} was rolled back", key=detail.key)
         case wire.AlreadyExists():
-            return AlreadyExistsError(f"{_key_text(detail.key)} already has a value", key=detail.key)
+            return AlreadyExistsError(f"{describe_key(detail.key)} already has a value", key=detail.key)
         case wire.TypeMismatch():
-            return WrongTypeError(f"{_key_text(detail.key)}: {detail.reason}", key=detail.key)
+            return WrongTypeError(f"{describe_key(detail.key)}: {detail.reason}", key=detail.key)
         case wire.LockNotFound():
             return ServerError(f"transaction {detail.start_ts} has no lock here", code="lock_not_found")
         case wire.AlreadyCommitted():
@@ -699,7 +699,8 @@ def _stores_text(stores: tuple[int, ...]) -> str:
     return f"store{'s' if len(stores) > 1 else ''} {', '.join(map(str, stores))}"
 
 
-def _key_text(key: bytes) -> str:
+def describe_key(key: bytes) -> str:
+    """A key as a message names it. For a key of a table, this is the record or the index value."""
     for prefix, describe in tuple(KEY_DESCRIPTIONS.items()):
         if key.startswith(prefix) and (text := describe(key)) is not None:
             return text

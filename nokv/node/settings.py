@@ -462,7 +462,10 @@ def with_changes(config: NodeConfig, changes: Mapping[str, object]) -> NodeConfi
 def _read(path: Path) -> str:
     try:
         return decode_text(path.read_bytes())
-    except OSError as error:
+    except FileNotFoundError as error:
         raise ConfigError("", f"{path}: {error.strerror}") from error
+    except OSError as error:
+        remedy = "make the file readable, or start in a directory that this user can access"
+        raise ConfigError("", f"{path}: {error.strerror}; {remedy}") from error
     except NotTextError as error:
         raise ConfigError("", f"{path}: {error}") from error

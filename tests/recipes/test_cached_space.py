@@ -148,7 +148,7 @@ def test_a_read_of_an_undecodable_value_raises_an_error_until_the_value_is_repla
         cache.refresh()
         assert ("eve" in cache, len(cache), cache["ada"], cache.get("bob")) == (True, 3, 1, None)
         assert set(cache) == cache.keys() == {"ada", "old", "eve"}
-        with pytest.raises(nokv.CodecError, match=r"age:(eve|old)"):
+        with pytest.raises(nokv.CodecError, match=r'age:(eve|old).*repair this pair, or .* errors="ignore"'):
             read(cache)
 
         ages["eve"] = 2

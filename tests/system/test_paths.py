@@ -69,13 +69,13 @@ def test_the_keys_stay_in_force_while_their_directory_is_unreadable(tmp_path: Pa
 
 def test_a_node_does_not_start_with_defaults_if_its_settings_are_unreadable(tmp_path: Path) -> None:
     unreadable(tmp_path / "nokv.toml")
-    with pytest.raises(ConfigError, match=CAUSE):
+    with pytest.raises(ConfigError, match=f"{CAUSE}.*start in a directory"):
         load(config_path=None, environ={}, flags={}, sets=(), cwd=tmp_path)
 
 
 def test_a_node_does_not_skip_the_check_of_an_unreadable_recovery_plan(tmp_path: Path) -> None:
     unreadable(tmp_path / PLAN_FILE)
-    with pytest.raises(ProcessRefused, match=CAUSE):
+    with pytest.raises(ProcessRefused, match=f"{CAUSE}.*make it readable"):
         last_recovery(tmp_path)
 
 

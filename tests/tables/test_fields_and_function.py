@@ -78,6 +78,7 @@ def test_plan_reports_that_older_writers_lack_the_function(db: MemoryClient) -> 
     obstacles = "\n".join(declared(db, lower=LOWER).plan().obstacles)
 
     assert "older writers lack the function" in obstacles
+    assert "add Migration(changes=())" in obstacles
 
 
 def test_a_dropped_index_stays_dropped_in_a_form_that_older_clients_read(db: MemoryClient) -> None:

@@ -283,7 +283,7 @@ def test_a_table_writes_only_if_its_unique_index_is_stored_or_was_dropped(db):
     table = declared(db, email=nokv.Index("email", unique=True))
     assert table.delete(2) is False
     for write in (table.put, table.insert, lambda row: table.update(1, lambda _: row | {"id": 1})):
-        with pytest.raises(nokv.TableError, match=r"call create\(\)"):
+        with pytest.raises(nokv.TableError, match=r"not stored as declared.*call create\(\)"):
             write({"id": 2, "email": "a"})
 
     started(db, email=nokv.Index("email", unique=True)).drop_index("email")

@@ -189,6 +189,13 @@ def test_a_replaced_index_has_pages_and_counts_in_all_steps_of_a_rollout(db: Mem
     assert_correct(new)
 
 
+def test_a_strict_start_names_the_remedy_for_an_unreadable_record(db: MemoryClient) -> None:
+    started(db, dict).put_many([{"id": 1}, {"id": 2, "age": "old"}])
+
+    with pytest.raises(nokv.RecordError, match=r"record 2: .*; repair the record, or start without require_compatible"):
+        declared(db, User).create(require_compatible=True)
+
+
 def test_a_plan_reports_builds_failed_records_and_obstacles(db: MemoryClient) -> None:
     assert declared(db, User, email=EMAIL).plan() == nokv.TablePlan("t", builds=("email",))
     started(db, User).put_many([User(1, "a"), User(2), User(3, "a")])
@@ -459,7 +466,7 @@ def test_a_rename_that_overwrites_a_value_is_refused(db: MemoryClient) -> None:
     new = declared(db, dict, nokv.Rename({"lines.a": "lines.b"}))
     assert not new.plan().obstacles
     old.put({"id": 2, "lines": [{"a": 1, "b": 2}]})
-    assert "record 2: the Rename of 'lines.a' overwrites another value" in new.plan().refusals[0]
+    assert "record 2: the Rename of 'lines.a' overwrites another value: choose another name" in new.plan().refusals[0]
 
 
 @pytest.mark.parametrize("ttl", [None, 3600])

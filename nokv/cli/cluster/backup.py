@@ -336,7 +336,10 @@ def _verify(folder: Location, *, as_json: bool) -> int:
         emit_json("nokv.backup-verify.v1", {"folder": str(folder), "chain": chain, "has_losses": has_losses})
     else:
         verdict = (
-            f"incomplete: the files are intact, but may lack the writes in {LOSSES_NAME}" if has_losses else "sound"
+            f"incomplete: the files are intact, but may lack the writes in {LOSSES_NAME}, so a restore needs "
+            "--accept-loss"
+            if has_losses
+            else "sound"
         )
         click.echo(f"{folder}: {verdict}; {len(indexes)} backups, newest at timestamp {newest.ts}")
         for keys in newest.missing:
@@ -379,6 +382,8 @@ def _report(folder: Location, index: BackupIndex, began: float, more_json: Mappi
             f"{folder}: {changes:,} {'changes' if index.parent else 'keys'} at timestamp {index.ts}, "
             f"{file_bytes / MIB:.1f} MiB in {len(index.parts)} parts, {time.monotonic() - began:.1f} s"
         )
+        if index.format == SALVAGE_FORMAT:
+            click.echo("this backup has losses, so its restore needs --accept-loss")
 
 
 @click.command("restore")

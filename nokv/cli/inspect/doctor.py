@@ -14,6 +14,7 @@ from nokv.cli.common.entry import exit_on
 from nokv.cli.common.hints import complete, given_place
 from nokv.cli.common.options import NODES, config_options, json_option, timeout_option
 from nokv.cli.common.output import emit_json
+from nokv.cli.common.questions import note
 from nokv.cli.common.reach import Reach
 from nokv.cli.doctor.cluster_checks import check_cluster, check_settings
 from nokv.cli.doctor.cluster_facts import cluster_facts
@@ -120,7 +121,10 @@ def doctor(
         unchecked.discard("replicas")
     if strict is None:
         unchecked -= HOST_CHECKS
-    return EXIT_DEGRADED if unchecked and strict is not False else code
+    if unchecked and strict is not False:
+        note(f"these checks could not be made: {', '.join(sorted(unchecked))}; to ignore that, give --no-strict")
+        return EXIT_DEGRADED
+    return code
 
 
 def _with_complete_fixes(findings: Sequence[Finding], config: NodeConfig) -> list[Finding]:

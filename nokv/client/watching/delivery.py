@@ -104,6 +104,7 @@ class Delivery[T]:
 
         first = errors[0]
         first.changes = batch
+        first.args = (f"{first}; the watch skips this transaction, so take its other changes from error.changes",)
         if len(errors) > 1:
             first.add_note(f"{len(errors)} changes of this transaction cannot be decoded.")
         raise first

@@ -84,7 +84,8 @@ class NestedValues:
         for path, size in _sizes(given, name).items():
             may_merge = self._is_dict(path[:-2]) if path.endswith("{}") else not self._with_sets.isdisjoint({name, "*"})
             if may_merge and 0 < kept_sizes[path] < size:
-                raise ValueError(f"{path[:-2]!r:.80} has duplicates, which its set or dict would drop")
+                fault = f"{path[:-2]!r:.80} has duplicates, which its set or dict would drop"
+                raise ValueError(f"{fault}: remove them, or declare a list")
 
     def _columns_with(self, type_name: str) -> set[str]:
         paths = (path for path, field in self._declared.items() if any(type_name in one for one in field.types))

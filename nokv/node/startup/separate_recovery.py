@@ -62,7 +62,8 @@ def last_recovery(data_dir: Path) -> LastRecovery | None:
     except FileNotFoundError, msgspec.DecodeError:
         return None
     except OSError as error:
-        raise ProcessRefused(f"{data_dir / PLAN_FILE} cannot be read: {error.strerror}", EXIT_DATA_DIR) from error
+        text = f"{data_dir / PLAN_FILE} cannot be read: {error.strerror}; make it readable for the user of the node"
+        raise ProcessRefused(text, EXIT_DATA_DIR) from error
 
 
 def refuse_separate_recovery(

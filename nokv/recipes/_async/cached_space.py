@@ -345,5 +345,7 @@ class AsyncCachedSpace[K, V](LocalCopy[K, V]):
         try:
             call_program(self._on_error, error)
         except ValueError:
-            return error.copy()
+            kept = error.copy()
+            kept.args = (f'{error}; repair this pair, or give the cached space errors="ignore"',)
+            return kept
         return None

@@ -348,5 +348,7 @@ class CachedSpace[K, V](LocalCopy[K, V]):
         try:
             call_program(self._on_error, error)
         except ValueError:
-            return error.copy()
+            kept = error.copy()
+            kept.args = (f'{error}; repair this pair, or give the cached space errors="ignore"',)
+            return kept
         return None

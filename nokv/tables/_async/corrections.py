@@ -121,7 +121,8 @@ def _check_edited_key(key: object, listed: object, mode: PutMode) -> None:
     if _is_rounded_key(key, listed):
         raise LossError(f"the key {key!r} is the rounded form of the key {listed!r}: {ROUNDING_REMEDY}")
     if mode != "replace":
-        raise LossError(f'the key {listed!r} was edited to {key!r}: to put a record with that key, remove "edit"')
+        remedy = 'to put a record with that key, remove "edit" or give --replace'
+        raise LossError(f"the key {listed!r} was edited to {key!r}: {remedy}")
 
 
 async def _check_origin(tx: AsyncTxn, records: bytes, key: object, origin: Origin | None, old: bytes | None) -> None:

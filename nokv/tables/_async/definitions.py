@@ -189,7 +189,7 @@ async def prepare[R](
         if missing := indexers.missing_unique(history):
             if written:
                 remedy = "call create(), or write through a Table that does not declare it"
-                text = f"is unique, but is not stored, so a write could add a duplicate: {remedy}"
+                text = f"is unique, but is not stored as declared, so a write could add a duplicate: {remedy}"
                 raise TableError(text, table=schema.layout.name, index=missing[0], code="no_index")
             return await _sampled(tx, schema, prepared, written)
         accepted.prepared = prepared

@@ -69,7 +69,7 @@ def object_of(pairs: list[tuple[str, object]]) -> dict[str, object]:
     found: dict[str, object] = {}
     for name, value in pairs:
         if name in found:
-            raise ValueError(f"the field {name!r:.80} occurs twice")
+            raise ValueError(f"the field {name!r:.80} occurs twice: remove one of them")
         found[name] = value
     return found
 

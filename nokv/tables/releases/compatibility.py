@@ -176,14 +176,15 @@ RULES: Final = (
         lambda one: one.needs_function,
         "An index with a function is added",
         "Add `Migration(changes=())`, so that the index waits for `migrate()`",
-        "older writers lack the function of the index {0.name!r}",
+        "older writers lack the function of the index {0.name!r}: add Migration(changes=())",
     ),
     Rule(
         IndexChange,
         lambda one: one.opaque_fields,
         "An index is added on a new field that is not plain",
         "Add `Migration(changes=())`, so that the index waits for `migrate()`",
-        "older writers that lack the field {0.opaque_fields[0]!r} cannot maintain the index {0.name!r}",
+        "older writers that lack the field {0.opaque_fields[0]!r} cannot maintain the index {0.name!r}: "
+        "add Migration(changes=())",
     ),
     Rule(IndexChange, bool, "Any other index is added"),
 )

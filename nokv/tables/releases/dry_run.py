@@ -136,7 +136,8 @@ class DryRun[R]:
         for field, is_stored, overwrites in versions.renames(to, body):
             self.renamed[field] = is_stored or self.renamed.get(field, False)
             if overwrites:
-                self._note_wrong("Rename", primary, f"the Rename of {field!r} overwrites another value")
+                remedy = "choose another name, or remove that value in an earlier migration"
+                self._note_wrong("Rename", primary, f"the Rename of {field!r} overwrites another value: {remedy}")
         if not step.renamed:
             for path in changed_paths(versions.format.decode(body), document):
                 changed.add(versions.name_now(to, path) or "*")

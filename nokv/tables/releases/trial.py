@@ -51,6 +51,7 @@ class Trial[R]:
         if refusals := self._refusals():
             raise refusals[0]
         if failures and is_strict:
+            failures[0].args = (f"{failures[0]}; repair the record, or start without require_compatible=True",)
             raise failures[0]
         found = self._obstacles(by_rules=self.release.has_new_declaration) if self.release.is_new else {}
         if obstacles := [text for text, severity in found.items() if severity >= Severity.WARNING]:

@@ -204,7 +204,7 @@ async def test_no_other_backup_builds_on_it_or_overwrites_it(
 
     assert (index.format, index.complete) == (SALVAGE_FORMAT, True)
     assert run("backup", backup, "--verify") == 3
-    assert "losses.json" in capsys.readouterr().out
+    assert "losses.json, so a restore needs --accept-loss" in capsys.readouterr().out
     assert run("backup", backup, "--data-dir", node, "--skip-damaged") == 3
     assert run("backup", backup, "--status") == run("backup", backup, "--prune", "1d", "--yes") == 3
     async with AsyncMemoryClient() as db:
@@ -353,6 +353,7 @@ def test_a_lost_control_plane_costs_only_the_settings_and_users(
     assert run("backup", tmp_path / "backup", "--data-dir", node, "--skip-damaged") == 12
 
     assert capsys.readouterr().out.splitlines()[1:] == [
+        "this backup has losses, so its restore needs --accept-loss",
         "missing: the settings, users and roles",
         "the backup has every acknowledged write",
     ]

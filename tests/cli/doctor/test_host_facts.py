@@ -84,7 +84,9 @@ def test_a_machine_without_a_node_says_so_and_probes_the_disk_of_a_new_node(clus
 def test_a_requested_check_that_cannot_be_made_fails_unless_it_is_not_strict(cluster):
     in_use = "--data-dir", str(cluster.nodes[0].log_path.parent / "node-1")
 
-    assert findings(cluster, *in_use)[0] == 3
+    refused = CliRunner().invoke(doctor, ["--url", cluster.url, "--timeout", "20", *in_use], standalone_mode=False)
+
+    assert refused.return_value == 3 and "give --no-strict" in refused.stderr
     assert findings(cluster, *in_use, "--no-strict")[0] == 0
 
 

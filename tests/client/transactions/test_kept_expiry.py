@@ -62,7 +62,7 @@ def test_a_table_refuses_only_after_the_programs_own_read(db):
     with db.begin() as tx:
         table = sessions.on(tx)
         for read in table.get(1), table.find("clicks", 7).first():
-            with pytest.raises(nokv.UsageError, match="keep_ttl"):
+            with pytest.raises(nokv.UsageError, match=f'record {read.id} of table "sessions".*keep_ttl'):
                 table.put(read)
         table.put_many([Session(1, 1), Session(2, 8), Session(4)], keep_ttl=True)
         table.put(Session(3))

@@ -140,7 +140,7 @@ def test_a_watch_returns_no_part_of_a_transaction_with_an_unreadable_change(batc
         db.put_many({b"sa": b"1", b"sb": b"?", b"sc": b"3"})
         db.put(b"sd", b"4")
 
-        with pytest.raises(CodecError) as raised:
+        with pytest.raises(CodecError, match=r"other changes from error\.changes") as raised:
             next(watch)
 
         assert [change.key for change in raised.value.changes] == [b"a", b"c"]

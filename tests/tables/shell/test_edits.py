@@ -51,7 +51,7 @@ def test_an_edit_of_an_outdated_record_or_of_a_key_is_refused_before_any_write(
 ) -> None:
     code, output = shell.put(users, {"id": 9}, edited(lines[at], **fields))
 
-    assert code == 3 and cause in output
+    assert code == 3 and cause in output and "--replace" in output
     assert users.scan().all() == [User(1), User(2, city="Bern")]
 
 

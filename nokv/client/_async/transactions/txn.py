@@ -36,6 +36,7 @@ from nokv.client.errors import (
     TxnClosedError,
     UsageError,
     WrongThreadError,
+    describe_key,
 )
 from nokv.client.hooks import observed_transaction
 from nokv.client.limits import (
@@ -63,7 +64,6 @@ from nokv.proto.formats import COORDINATING_FORMAT
 from nokv.proto.gateway_keys import PLACEHOLDER
 from nokv.proto.ids import physical_ms, repeated_start_ts
 from nokv.proto.kv import Condition, GetReply, Mutation, MutationOp, Until, WithExpiry
-from nokv.proto.region import printable
 from nokv.proto.updates import Add, Append, Max, Min, Step, decode_steps, has_bounds
 lazy from nokv.access.rights import own_rights
 
@@ -544,8 +544,8 @@ class AsyncTxn:
                 expires = key in read.keys or key in (await self._view.read("get", Query((key,)), None)).expiries
             if expires:
                 raise UsageError(
-                    f"the transaction has read {printable(key)}, which expires, and this put would make it permanent: "
-                    "pass keep_ttl=True, a new ttl, or ttl=None to remove the expiry"
+                    f"the transaction has read {describe_key(key)}, which expires, and this put would make it "
+                    "permanent: pass keep_ttl=True, a new ttl, or ttl=None to remove the expiry"
                 )
 
     async def delete(self, key: BytesLike) -> None:

@@ -207,6 +207,7 @@ Files
     key_state      state of one key: lock, newest commit, outcome of a transaction
     runs           the same for many keys in one pass, and their commit
     reader, scan   reads of single keys and of ranges
+    checked_scan   the scan of backups, which begins each page with checked blocks of records
     count          the number of keys in a range
     scan_index     lets scans skip deleted and expired keys
     watch          reads of the changes between two timestamps

@@ -10,6 +10,7 @@ The leader assigns commit_ts and ts_limit and checks requests before it proposes
 from typing import Final, assert_never
 
 from nokv.mvcc.atomic import atomic
+from nokv.mvcc.checked_scan import checked_scan
 from nokv.mvcc.count import count
 from nokv.mvcc.delete_range import delete_range
 from nokv.mvcc.gc import gc
@@ -186,6 +187,18 @@ def evaluate_read(
             limit = min(request.limit, limits.scan_pairs_max)
             if request.count_only and not (request.reverse or request.expiring_only):
                 return count(reader, start, end, request.ts, limit, limits.scan_visited_max, request.records, index)
+            if isinstance(request, CheckedScan) and not (request.reverse or request.keys_only or request.expiring_only):
+                return checked_scan(
+                    reader,
+                    start,
+                    end,
+                    request.ts,
+                    limit,
+                    bytes_max=limits.scan_bytes_max,
+                    visited_max=limits.scan_visited_max,
+                    work_max=request.work_max,
+                    index=index,
+                )
             return scan(
                 reader,
                 start,
@@ -199,8 +212,6 @@ def evaluate_read(
                 expiring_only=request.expiring_only,
                 index=index,
                 search=search,
-                in_blocks=isinstance(request, CheckedScan),
-                work_max=request.work_max if isinstance(request, CheckedScan) else 0,
             )
         case LookupRequest():
             return lookup(reader, request, region_start, region_end, limits, index, leaders, NO_TS, newest)

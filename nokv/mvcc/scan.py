@@ -24,7 +24,7 @@ from nokv.mvcc.watch.search import Search
 from nokv.proto.errors import KeyIsLocked
 from nokv.proto.ids import LATEST, Ts
 from nokv.proto.kv import ScanReply
-from nokv.storage.engine import Block, ColumnFamily, Reader
+from nokv.storage.engine import ColumnFamily, Reader
 from nokv.storage.keys import (
     TS_BYTES,
     after_versions,
@@ -40,11 +40,6 @@ _WRITE: Final = ColumnFamily.WRITE
 STEPS_MAX: Final = 8
 """Number of versions of one key that are read one by one before a seek skips the remaining ones. A seek costs about as
 much as a few steps, and most keys have fewer versions."""
-BLOCK_RECORDS_MIN: Final = 32
-BLOCK_RECORDS_MAX: Final = 1024
-"""The first block of a page is small, because the range may have few keys, or mostly dead ones."""
-BLOCK_SPEEDUP: Final = 1.3
-"""A page from blocks may have this many times the pairs of another page, and still delays small requests no longer."""
 
 Found = tuple[bytes, StoredCommit | None, int]
 """An encoded key, its newest commit at or below the read timestamp, and the number of records read for it."""
@@ -65,8 +60,6 @@ def scan(
     index: RangeIndex | None = None,
     dead_since: Ts = NO_TS,
     search: Search | None = None,
-    in_blocks: bool = False,
-    work_max: int = 0,
 ) -> ScanReply | KeyIsLocked:
     """A page of the pairs of start <= key < end (b"" as end: unbounded) that are visible at `ts`.
 
@@ -74,30 +67,17 @@ def scan(
     `start` of the next page, or its `end` with `reverse`. `index` is the range index of the engine that `reader` reads.
     With `expiring_only`, `search` skips the ranges without expiries. Both affect only where pages end. A scan at LATEST
     also returns expired values, so it skips only the keys that have had no value from `dead_since` on.
-    `in_blocks` is for a pass through all data, such as a backup: the page begins with checked blocks of records.
-    Such a page also ends at `work_max` pairs unless that is 0, and BLOCK_SPEEDUP pairs from blocks count as one.
+    With a `visited_max` of 0, the page is empty and only says where the next page starts.
     """
     assert limit >= 0
     assert bytes_max > 0
-    assert visited_max > 0
+    assert visited_max >= 0
     if limit == 0:
         return ScanReply(())
     low, high = encode_bounds(start, end)
     empty_since = dead_since if ts == LATEST else ts
     skips = Skips(index if empty_since else None, ts, empty_since=empty_since)
     locks = Locks(reader, low, high, ts, reverse)
-    pairs: list[tuple[bytes, bytes | None]] = []
-    expiries: list[tuple[int, int]] = []
-    size = visited = 0
-    if in_blocks and not (reverse or keys_only or expiring_only):
-        first = _Blocks(reader, ts, pairs, expiries)
-        low = first.read(
-            low, locks.encoded or high, min(limit, visited_max, round(BLOCK_SPEEDUP * work_max) or limit), bytes_max
-        )
-        size = first.size_bytes
-        visited = first.keys
-        if work_max:
-            limit = min(limit, max(len(pairs) + work_max - round(len(pairs) / BLOCK_SPEEDUP), 1))
 
     if reverse:
         versions = _versions_down(reader, low, high, skips)
@@ -108,11 +88,12 @@ def scan(
 
     encoded_keys: list[bytes] = []
     values: list[bytes | None] = []
-    count = len(pairs)
+    expiries: list[tuple[int, int]] = []
+    count = size = visited = 0
 
     def page(encoded: bytes = b"") -> ScanReply:
         """A page that ends before the key `encoded`, or the last page."""
-        found = (*pairs, *zip(decode_keys(encoded_keys), values))  # noqa: B905  # `strict` is slow
+        found = tuple(zip(decode_keys(encoded_keys), values))  # noqa: B905  # `strict` is slow
         if not encoded:
             return ScanReply(found, expiries=tuple(expiries))
         key = decode_key(encoded)
@@ -156,73 +137,6 @@ def scan(
             return blocked
         visited += 1
     return page()
-
-
-class _Blocks:
-    """Adds the first pairs of a page from blocks, as long as most records give a pair with a short value. The loop of
-    `scan` then continues, because it can skip dead keys and old versions (ops/bench/storage/movement.py)."""
-
-    def __init__(
-        self, reader: Reader, ts: Ts, pairs: list[tuple[bytes, bytes | None]], expiries: list[tuple[int, int]]
-    ) -> None:
-        self._reader: Final = reader
-        self._ts: Final = ts
-        self._pairs: Final = pairs
-        self._expiries: Final = expiries
-        self._decided = b""
-        """The last encoded key whose version is chosen."""
-        self.keys = 0
-        """Number of keys whose version is chosen."""
-        self.size_bytes = 0
-
-    def read(self, low: bytes, high: bytes, keys_max: int, bytes_max: int) -> bytes:
-        """Add pairs of a range without locks. Returns the encoded key from which the page continues."""
-        start = low
-        records = BLOCK_RECORDS_MIN
-        while self.keys < keys_max and self.size_bytes < bytes_max:
-            left_bytes = bytes_max - self.size_bytes
-            block = self._reader.read_block(_WRITE, start, high, min(records, keys_max - self.keys), left_bytes)
-            if 2 * self._add(block, left_bytes) < len(block.keys) or not block.following:
-                break
-            start = block.following
-            records = BLOCK_RECORDS_MAX
-        return after_versions(self._decided) if self._decided else low
-
-    def _add(self, block: Block, left_bytes: int) -> int:
-        """Add the pairs of a block. Returns how many of them have short values, or 0 if long values fill the page."""
-        read_at = encode_ts(self._ts)
-        decided = self._decided
-        encoded_keys: list[bytes] = []
-        values: list[bytes] = []
-        long_values = 0
-        for stored, raw in zip(block.keys, block.values, strict=True):
-            encoded = stored[:-TS_BYTES]
-            if encoded == decided or stored[-TS_BYTES:] < read_at:  # newer timestamps sort first
-                continue
-            if left_bytes <= 0:
-                long_values = len(values)
-                break
-            decided = encoded
-            value = permanent_short_value(raw)
-            if value is None:
-                version = visible_version(self._reader, encoded, (stored, raw), self._ts)
-                if version is None:
-                    self.keys += 1
-                    continue
-                if version[1].expire_ms:
-                    self._expiries.append((len(self._pairs) + len(values), version[1].expire_ms))
-                value = read_value(self._reader, encoded, version[1]) or b""
-                long_values += version[1].value is None
-            left_bytes -= len(encoded) + len(value)
-            encoded_keys.append(encoded)
-            values.append(value)
-
-        keys = decode_keys(encoded_keys)
-        self._pairs.extend(zip(keys, values, strict=True))
-        self._decided = decided
-        self.keys += len(keys)
-        self.size_bytes += sum(map(len, keys)) + sum(map(len, values))
-        return len(keys) - long_values
 
 
 class Locks:

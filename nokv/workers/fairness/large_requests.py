@@ -17,9 +17,9 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import astuple, replace
 
+from nokv.mvcc.checked_scan import BLOCK_SPEEDUP
 from nokv.mvcc.evaluate import NEEDS_COMMIT_TS
 from nokv.mvcc.footprint import Footprint, footprint_of
-from nokv.mvcc.scan import BLOCK_SPEEDUP
 from nokv.proto.frame import HEADER, Frame, Kind
 from nokv.proto.kv import READ_KINDS, CheckedScan, DeleteRangeRequest, ScanRequest
 from nokv.workers.base.effects import Effects

@@ -4,6 +4,7 @@ from random import Random
 
 import pytest
 
+from nokv.mvcc.checked_scan import checked_scan
 from nokv.mvcc.records import LockRecord, WriteKind, encode_lock, encode_put, encode_value_record, encode_without_value
 from nokv.mvcc.scan import scan
 from nokv.proto.ids import LATEST, physical_ms, ts_of
@@ -42,11 +43,11 @@ def history(random, unusual):
     return engine
 
 
-def all_pages(engine, start, end, read_ts, limit, **options):
+def all_pages(read_page, engine, start, end, read_ts, limit, **options):
     """Each pair with its expiry, and the refusal that has ended the scan."""
     found = []
     for _ in range(5000):
-        page = scan(engine, start, end, read_ts, limit, **options)
+        page = read_page(engine, start, end, read_ts, limit, **options)
         if not isinstance(page, ScanReply):
             return found, page
         assert len(page.pairs) <= limit
@@ -70,9 +71,9 @@ def test_blocks_give_the_same_pairs_expiries_and_locks(seed, unusual):
         limit = random.choice([1, 40, 1000])
         limits = {"bytes_max": random.choice([50, 2000, 1 << 20]), "visited_max": random.choice([1, 100, 16_384])}
 
-        pairs, refusal = all_pages(engine, *read, limit, **limits, in_blocks=True, work_max=random.choice([0, 1, 20]))
+        pairs, refusal = all_pages(checked_scan, engine, *read, limit, **limits, work_max=random.choice([0, 1, 20]))
 
-        expected, expected_refusal = all_pages(engine, *read, limit, **limits)
+        expected, expected_refusal = all_pages(scan, engine, *read, limit, **limits)
         assert refusal == expected_refusal
         shared = min(len(pairs), len(expected)) if refusal else None  # a refusal replaces its whole page
         assert pairs[:shared] == expected[:shared]

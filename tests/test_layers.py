@@ -615,6 +615,18 @@ def test_only_the_lmdb_engine_imports_lmdb() -> None:
     assert users <= {f"storage.lmdb_engine.{name}" for name in ("compaction", "engine", "reader", "reads")}
 
 
+def test_the_file_format_of_lmdb_has_one_entry() -> None:
+    place = "storage.lmdb_engine.file_format"
+    users = {name for name in MODULES for other, _ in imported_modules(name) if other.startswith(place + ".")}
+    assert users and all(within(name, place) for name in users)
+
+
+def test_the_file_format_of_lmdb_imports_nothing_from_the_engine() -> None:
+    place = "storage.lmdb_engine.file_format"
+    used = {other for name in MODULES if within(name, place) for other, _ in imported_modules(name)}
+    assert {other for other in used if within(other, "storage.lmdb_engine") and not within(other, place)} == set()
+
+
 def test_inference_has_one_entry() -> None:
     users = {name for name in MODULES for module, _, _ in imports(name) if "tables.inference." in module}
     assert users and all(within(name, "tables.inference") for name in users)

@@ -28,8 +28,7 @@ from nokv.storage import datadir
 from nokv.storage.datadir import MANIFEST_PART, DataDir, DirectoryKind, MissingDataError, worker_directory
 from nokv.storage.disk import OverlayDisk
 from nokv.storage.engine import COUNTED_FAMILIES, ColumnFamily, Engine
-from nokv.storage.lmdb_engine.engine import DATA_FILE
-from nokv.storage.lmdb_engine.head import restore_head
+from nokv.storage.lmdb_engine.file_format import DATA_FILE, restore_head
 from nokv.storage.lmdb_engine.reader import LmdbReader
 from nokv.storage.overlay_engine import OverlayEngine
 from nokv.storage.wal.log import Wal

@@ -57,9 +57,7 @@ from nokv.storage.crashes import forget_crashes
 from nokv.storage.damage import forget_damage, lasting_damage
 from nokv.storage.disk import raise_os_error, replace_file, sync_directory
 from nokv.storage.engine import REJOIN_REMEDY, OutOfSpaceError, StorageError
-from nokv.storage.lmdb_engine.engine import DATA_FILE
-from nokv.storage.lmdb_engine.file_check import ACCESS_REMEDY, check_file
-from nokv.storage.lmdb_engine.head import head_to_restore
+from nokv.storage.lmdb_engine.file_format import ACCESS_REMEDY, DATA_FILE, check_file, head_to_restore
 from nokv.storage.wal.segments import segment_number
 from nokv.system import files, host
 from nokv.system.paths import exists, is_directory, is_missing, matching

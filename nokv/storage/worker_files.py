@@ -16,7 +16,8 @@ from msgspec.structs import replace
 from nokv.runtime.fault_sites import site
 from nokv.storage.datadir import Condition, read_condition, write_condition
 from nokv.storage.disk import Disk, RealDisk, raise_os_error, sync_directory
-from nokv.storage.lmdb_engine.engine import DATA_FILE, LmdbEngine
+from nokv.storage.lmdb_engine.engine import LmdbEngine
+from nokv.storage.lmdb_engine.file_format import DATA_FILE
 from nokv.storage.wal.segments import encode_header, segment_name
 from nokv.system.paths import exists, is_file, matching
 

@@ -27,7 +27,8 @@ from nokv.storage.datadir import (
 )
 from nokv.storage.disk import RealDisk
 from nokv.storage.engine import StorageError
-from nokv.storage.lmdb_engine.engine import DATA_FILE, LmdbEngine
+from nokv.storage.lmdb_engine.engine import LmdbEngine
+from nokv.storage.lmdb_engine.file_format import DATA_FILE
 from nokv.storage.wal.log import Wal
 from nokv.storage.wal.segments import segment_name
 from nokv.system.clocks import boot_ms, wall_ms

@@ -13,7 +13,7 @@ from nokv.proto.region import Region
 from nokv.runtime.exit_codes import EXIT_DATA_DIR
 from nokv.storage.datadir import DataDirLockedError, DataDirRefusedError, DirectoryKind, inspect, lock_directory
 from nokv.storage.engine import StorageError
-from nokv.storage.lmdb_engine.engine import DATA_FILE
+from nokv.storage.lmdb_engine.file_format import DATA_FILE
 from nokv.storage.lmdb_engine.reader import LmdbReader
 from nokv.system.paths import is_missing
 

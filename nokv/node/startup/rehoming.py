@@ -22,8 +22,7 @@ from nokv.node.supervision.children import module_command
 from nokv.runtime.exit_codes import EXIT_DATA_DIR, EXIT_INTERRUPTED, EXIT_UNEXPECTED
 from nokv.runtime.process import ProcessRefused
 from nokv.storage.datadir import ENDING_S, DataDir, DirectoryKind
-from nokv.storage.lmdb_engine.engine import DATA_FILE
-from nokv.storage.lmdb_engine.head import restore_head
+from nokv.storage.lmdb_engine.file_format import DATA_FILE, restore_head
 from nokv.storage.lmdb_engine.reader import LmdbReader
 from nokv.system import clocks
 from nokv.system.children import child_options

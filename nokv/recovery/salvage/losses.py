@@ -21,7 +21,7 @@ from nokv.proto.replication.command import COMMANDS, Origin, commands_of, encode
 from nokv.recovery.salvage.key_ranges import Bounds, KeyRanges, key_after, only
 from nokv.storage.engine import ColumnFamily, CorruptionError, Reader
 from nokv.storage.keys import TS_BYTES, decode_key, decode_ts, encode_bounds, encode_key
-from nokv.storage.lmdb_engine.salvage import Gap
+from nokv.storage.lmdb_engine.file_format import Gap
 from nokv.workers.state.state_machine import RegionStateMachine
 
 

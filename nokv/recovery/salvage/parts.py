@@ -15,10 +15,8 @@ from nokv.storage import keys
 from nokv.storage.datadir import DirectoryKind
 from nokv.storage.disk import OverlayDisk, raise_os_error
 from nokv.storage.engine import ColumnFamily, CorruptionError, Engine, Reader
-from nokv.storage.lmdb_engine.engine import DATA_FILE
-from nokv.storage.lmdb_engine.pages import OtherLayoutError
+from nokv.storage.lmdb_engine.file_format import DATA_FILE, Gap, OtherLayoutError, SalvageReader
 from nokv.storage.lmdb_engine.reader import LmdbReader
-from nokv.storage.lmdb_engine.salvage import Gap, SalvageReader
 from nokv.storage.memory_engine import MemoryEngine
 from nokv.storage.overlay_engine import OverlayEngine
 from nokv.storage.raft_log import RaftLog

@@ -16,8 +16,7 @@ from typing import Any
 
 from nokv.storage.engine import Block, ColumnFamily
 from nokv.storage.keys import ABOVE_ALL_KEYS
-from nokv.storage.lmdb_engine.checked_tree import CheckedTree
-from nokv.storage.lmdb_engine.checksums import CHECKSUM_BYTES, misplaced, verify_all
+from nokv.storage.lmdb_engine.file_format import CHECKSUM_BYTES, CheckedTree, misplaced, verify_all
 
 
 def read_block(

@@ -7,7 +7,7 @@ the old file grow, and nothing is left to catch up with. When the copy is comple
 instead of the old file:
 
     1. sync the copy
-    2. forget the kept head (head.py), which belongs to the old file
+    2. forget the kept head (file_format/head.py), which belongs to the old file
     3. rename the copy to data.mdb, and sync the directory       <- the commit point
     4. rename the copy's lock file, and keep the copy's head
 

@@ -10,10 +10,10 @@ properties of LMDB determine its design:
    that a bounded transaction always fits. While snapshots are open, a reserve of address space is used instead. Only
    when the reserve is used up are the snapshots ended.
 4. LMDB does not notice flipped bits in data. So every value ends with a checksum, and reads verify their results
-   (checksums.py, reads.py).
+   (file_format/checksums.py, reads.py).
 5. A commit that LMDB syncs takes ten times as long as one that it only writes. So LMDB only writes, and the engine's
-   thread syncs, while the owner may already use the next transaction. head.py undoes a commit that a crash has left
-   incomplete.
+   thread syncs, while the owner may already use the next transaction. file_format/head.py undoes a commit that a crash
+   has left incomplete.
 
 The file only grows. compaction.py replaces it by a smaller one.
 
@@ -59,20 +59,33 @@ from nokv.storage.engine import (
     first_block,
 )
 from nokv.storage.keys import ENGINE_KEY_BYTES_MAX, STAMP_KEYS, TS_BYTES
-from nokv.storage.lmdb_engine.borrowed_pages import BorrowedPages
-from nokv.storage.lmdb_engine.checksums import CHECKSUM_BYTES, misplaced, seal, seal_all
 from nokv.storage.lmdb_engine.compaction import FileCopy, free_file, leftover_copies, readers_of, remove_copies
-from nokv.storage.lmdb_engine.guard import GuardedTransaction
-from nokv.storage.lmdb_engine.head import forget_head, head_to_restore, keep_head, restore_head
+from nokv.storage.lmdb_engine.file_format import (
+    CHECKSUM_BYTES,
+    DATA_FILE,
+    PAGE_FILL,
+    BorrowedPages,
+    GuardedTransaction,
+    Pages,
+    check_at_rest,
+    check_in_use,
+    database_name,
+    forget_head,
+    head_to_restore,
+    keep_head,
+    misplaced,
+    prefetch_value,
+    restore_head,
+    sample_tree,
+    seal,
+    seal_all,
+)
 from nokv.storage.lmdb_engine.holes import CHUNK_BYTES, HolePuncher, fill_holes
 from nokv.storage.lmdb_engine.lock_file import LOCK_FILE, own_lock_file
 from nokv.storage.lmdb_engine.page_bound import FREE_LIST_SHARE, PageBound, bound_of
 from nokv.storage.lmdb_engine.page_filling import LIFTED_PAGES_MAX, parts_of, records_to_lift
-from nokv.storage.lmdb_engine.pages import Pages
 from nokv.storage.lmdb_engine.read_ahead import LONG_VALUE_BYTES, ReadAhead
-from nokv.storage.lmdb_engine.reads import Closed, LmdbReads, check_run, database_name, translate
-from nokv.storage.lmdb_engine.tree_check import check_at_rest, check_in_use
-from nokv.storage.lmdb_engine.tree_sample import PAGE_FILL, prefetch_value, sample_tree
+from nokv.storage.lmdb_engine.reads import Closed, LmdbReads, check_run, translate
 from nokv.system import files
 from nokv.system.paths import exists, is_missing
 
@@ -95,7 +108,6 @@ PREALLOCATE_BYTES: Final = 16 * MIB
 """Step in which the data file grows."""
 READERS_MAX: Final = 64
 """Reader slots of the environment."""
-DATA_FILE: Final = "data.mdb"
 LONG_READ_BYTES_MAX: Final = 8 * MIB
 """LMDB tells the size of a value only by reading it. To count removed records exactly, a transaction reads up to this
 many bytes of long values (LONG_VALUE_BYTES or more). After that, sizes are estimated from the number of freed pages."""
@@ -881,8 +893,8 @@ class LmdbEngine(LmdbReads):
                 remove_copies(self._path)
                 file_bytes = existing.stat().st_size if exists(existing) else 0
                 map_bytes = max(map_bytes_initial, self._rounded(file_bytes + self._margin(file_bytes)))
-                # Open the file once with LMDB's own syncs. Opening may create the databases in a commit, and head.py
-                # may not yet have saved the meta pages that it needs to undo an unsynced commit after a crash.
+                # Open the file once with LMDB's own syncs. Opening may create the databases in a commit, and
+                # `keep_head` may not yet have saved the meta pages that undo an unsynced commit after a crash.
                 self._environment(self._path, map_bytes, sync=True)[0].close()
             self._env, self._dbs = self._environment(self._path, map_bytes, sync=False)
             self._env.reader_check()
@@ -1104,7 +1116,7 @@ class LmdbEngine(LmdbReads):
         return self._committed
 
     def check_file(self) -> Generator[None]:
-        """Check the file in short steps (tree_check.py)."""
+        """Check the file in short steps (file_format/tree_check.py)."""
         return check_in_use(self._path / DATA_FILE, lambda: (self._data_fd, (self._env, self._txn.id())))
 
     def statistics(self) -> EngineStatistics:

@@ -2,7 +2,7 @@
 
 LMDB maps the file without allocating it, so a full disk would kill the process with SIGBUS. The file also has the
 number of the last transaction, which LMDB trusts while any process has the file open. That number is wrong after a
-commit was undone (head.py), or after a crash while the data file was replaced (compaction.py).
+commit was undone (file_format/head.py), or after a crash while the data file was replaced (compaction.py).
 """
 
 import fcntl

@@ -23,9 +23,10 @@ Reasoning, for each tree of depth d with P pages before the transaction and n ch
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 
-NODE_OVERHEAD_BYTES: Final = 8 + 2 + 4 + 2
+from nokv.storage.lmdb_engine.file_format import CHECKSUM_BYTES, NODE_HEADER_BYTES, PAGE_HEADER_BYTES
+
+NODE_OVERHEAD_BYTES: Final = NODE_HEADER_BYTES + 2 + CHECKSUM_BYTES + 2
 """Node header, slot in the page's index, our checksum, padding to an even size."""
-PAGE_HEADER_BYTES: Final = 16
 FREE_LIST_SHARE: Final = 256
 """The list of free pages takes at most one in this many pages of the file: a half-full page of 4 KiB lists 256 page
 numbers of 8 bytes."""

@@ -15,9 +15,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
 from nokv.storage.engine import ColumnFamily
-from nokv.storage.lmdb_engine.checked_tree import CheckedTree
-from nokv.storage.lmdb_engine.checksums import verify_all
-from nokv.storage.lmdb_engine.pages import NODE
+from nokv.storage.lmdb_engine.file_format import NODE_HEADER_BYTES, CheckedTree, verify_all
 
 LIFTED_PAGES_MAX: Final = 3
 """Lifting frees at most this many pages."""
@@ -59,7 +57,7 @@ def records_to_lift(cursor: Any, cf: ColumnFamily, tree: CheckedTree, gap_key: b
     for key, stored in cursor.iternext():
         if key >= leaf.high:
             break
-        left_bytes -= NODE.size + len(key) + len(stored)
+        left_bytes -= NODE_HEADER_BYTES + len(key) + len(stored)
         if left_bytes < 0:  # the leaf was split since the last commit
             return []
         found.append((key, stored))

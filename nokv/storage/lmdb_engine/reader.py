@@ -24,12 +24,9 @@ import lmdb
 
 from nokv.storage.disk import free_bytes, raise_os_error
 from nokv.storage.engine import ColumnFamily, StorageError, UnfinishedError
-from nokv.storage.lmdb_engine.engine import DATA_FILE
-from nokv.storage.lmdb_engine.file_check import check_file
-from nokv.storage.lmdb_engine.head import head_to_restore
+from nokv.storage.lmdb_engine.file_format import DATA_FILE, check_at_rest, check_file, database_name, head_to_restore
 from nokv.storage.lmdb_engine.read_ahead import ReadAhead
-from nokv.storage.lmdb_engine.reads import LmdbReads, database_name, translate
-from nokv.storage.lmdb_engine.tree_check import check_at_rest
+from nokv.storage.lmdb_engine.reads import LmdbReads, translate
 from nokv.system import files
 
 _SLOT: Final = re.compile(r"^\s*(\d+)\s+[0-9a-f]+\s+(-|\d+)\s*$")

@@ -1,9 +1,9 @@
 """Reads of one LMDB transaction. The engine, its snapshots and tools use them.
 
-Every value is checked (checksums.py). But LMDB's pages have no checksums, and a damaged key sends a search to the
-wrong place. So a read that does not find its key verifies that the key is really absent: the records on both sides of
-that place must match their checksums, and the wanted key must lie between them. Values in DEFAULT can be long, so `get`
-and `seek_key` check only the order of the keys in that column family.
+Every value is checked (file_format/checksums.py). But LMDB's pages have no checksums, and a damaged key sends a search
+to the wrong place. So a read that does not find its key verifies that the key is really absent: the records on both
+sides of that place must match their checksums, and the wanted key must lie between them. Values in DEFAULT can be long,
+so `get` and `seek_key` check only the order of the keys in that column family.
 
 A disk can also write a leaf over another leaf, and then all records are intact. But the records of such a leaf have two
 places, and a search from the root leads to the other one. So the neighbours of an absent key, and the last record of a
@@ -22,9 +22,17 @@ from google_crc32c import extend
 from nokv.storage.engine import Block, ColumnFamily, CorruptionError, StorageError
 from nokv.storage.keys import ABOVE_ALL_KEYS, ENGINE_KEY_BYTES_MAX, TS_BYTES
 from nokv.storage.lmdb_engine.blocks import read_block
-from nokv.storage.lmdb_engine.checked_tree import CheckedTree
-from nokv.storage.lmdb_engine.checksums import CHECKSUM_BYTES, RESIDUE, SEEDS, misplaced, unseal
-from nokv.storage.lmdb_engine.pages import TREE, Pages, Tree
+from nokv.storage.lmdb_engine.file_format import (
+    CHECKSUM_BYTES,
+    RESIDUE,
+    SEEDS,
+    CheckedTree,
+    Pages,
+    database_name,
+    misplaced,
+    parse_tree,
+    unseal,
+)
 from nokv.storage.lmdb_engine.read_ahead import LONG_VALUE_BYTES, RUN_BYTES, ReadAhead
 
 UNREAD_RECORD_BYTES: Final = 512
@@ -38,11 +46,6 @@ _DEFAULT: Final = ColumnFamily.DEFAULT
 _LOCK: Final = ColumnFamily.LOCK
 _WRITE: Final = ColumnFamily.WRITE
 _CORRUPTION: Final = (lmdb.CorruptedError, lmdb.PageNotFoundError, lmdb.InvalidError, lmdb.PanicError)
-
-
-def database_name(cf: ColumnFamily) -> bytes:
-    """The name of a column family in LMDB's main database."""
-    return cf.name.lower().encode()
 
 
 def translate(error: lmdb.Error, doing: str) -> StorageError:
@@ -231,7 +234,7 @@ class LmdbReads:
         """The tree of the last commit, with the pages that this transaction has checked."""
         tree = self._checked_trees.get(cf)
         if tree is None or tree.pages is not pages:
-            tree = self._checked_trees[cf] = CheckedTree(pages, Tree(*TREE.unpack(self._txn.get(database_name(cf)))))
+            tree = self._checked_trees[cf] = CheckedTree(pages, parse_tree(self._txn.get(database_name(cf))))
         return tree
 
     def _checked_scan(self, pages: Pages, cf: ColumnFamily, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:

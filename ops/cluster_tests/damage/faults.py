@@ -8,7 +8,7 @@ from pathlib import Path
 from random import Random
 from typing import Final
 
-from nokv.storage.lmdb_engine.pages import IN_OVERFLOW, PAGE, TREE, PageFile, Record, Tree
+from nokv.storage.lmdb_engine.file_format.pages import IN_OVERFLOW, PAGE, TREE, PageFile, Record, Tree
 
 PAGE_BYTES: Final = os.sysconf("SC_PAGE_SIZE")
 TREE_PLACES: Final = ("leaf", "inner", "overflow", "free list")

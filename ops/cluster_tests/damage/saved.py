@@ -10,8 +10,7 @@ from nokv.backup.stopped import salvage_stopped
 from nokv.recovery.salvage.key_ranges import KeyRanges
 from nokv.recovery.salvage.sources import UndecidedLock
 from nokv.storage.engine import CorruptionError
-from nokv.storage.lmdb_engine.engine import DATA_FILE
-from nokv.storage.lmdb_engine.tree_check import check_at_rest
+from nokv.storage.lmdb_engine.file_format import DATA_FILE, check_at_rest
 
 
 class Saved(NamedTuple):

@@ -25,7 +25,7 @@ from nokv.proto.region import Region
 from nokv.recovery.salvage.key_ranges import KeyRanges, key_after
 from nokv.storage.engine import ColumnFamily
 from nokv.storage.keys import TS_BYTES, decode_key
-from nokv.storage.lmdb_engine.reads import database_name
+from nokv.storage.lmdb_engine.file_format import database_name
 from nokv.testing.cluster import ClusterError, LocalCluster
 from ops.cluster_tests.damage.faults import (
     PLACES,

@@ -22,7 +22,7 @@ from nokv.proto.key_text import decode
 from nokv.proto.region import KEY_BYTES_MAX
 from nokv.storage.datadir import Condition, write_condition
 from nokv.storage.keys import encode_key
-from nokv.storage.lmdb_engine.head import HEAD_FILE
+from nokv.storage.lmdb_engine.file_format.head import HEAD_FILE
 from nokv.testing import AsyncMemoryClient
 from ops.cluster_tests.damage.faults import PAGE_BYTES, TREE_PLACES, WAYS, damage_page, used_pages
 from ops.cluster_tests.damage.saved import Saved, is_unnoticeable, salvage

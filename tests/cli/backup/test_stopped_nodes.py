@@ -21,7 +21,7 @@ from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import Ts
 from nokv.proto.region import Region
 from nokv.recovery import survey
-from nokv.storage.lmdb_engine.head import keep_head
+from nokv.storage.lmdb_engine.file_format import keep_head
 from nokv.testing import AsyncMemoryClient, faults
 from nokv.testing.cluster import LocalCluster
 from tests.cli.backup.following import State, following, restored, state_of

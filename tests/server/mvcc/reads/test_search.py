@@ -20,7 +20,8 @@ from nokv.proto.kv import ChangesRequest, ScanRequest
 from nokv.proto.region import FIRST_EPOCH
 from nokv.storage.engine import ColumnFamily, CorruptionError, Engine
 from nokv.storage.keys import BUCKET_PAGE_PREFIX, encode_bounds, encode_key, prefix_bounds, versioned_key
-from nokv.storage.lmdb_engine.engine import DATA_FILE, LmdbEngine
+from nokv.storage.lmdb_engine.engine import LmdbEngine
+from nokv.storage.lmdb_engine.file_format import DATA_FILE
 from nokv.storage.memory_engine import MemoryEngine
 from nokv.storage.sizes import buckets, recent_keys, size_map
 from nokv.storage.sizes.buckets import buckets_of, lacks_summary

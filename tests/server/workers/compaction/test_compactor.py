@@ -13,7 +13,8 @@ from nokv.proto.ids import Ts, WorkerId
 from nokv.proto.placement.compaction import CompactionStage, CompactRequest
 from nokv.storage.engine import ColumnFamily
 from nokv.storage.keys import versioned_key
-from nokv.storage.lmdb_engine.engine import DATA_FILE, LmdbEngine
+from nokv.storage.lmdb_engine.engine import LmdbEngine
+from nokv.storage.lmdb_engine.file_format import DATA_FILE
 from nokv.storage.sizes.buckets import buckets_of
 from nokv.workers.base.checkpoint import Checkpoint
 from nokv.workers.base.effects import Effects

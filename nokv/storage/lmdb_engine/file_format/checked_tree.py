@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Final
 
 from nokv.storage.keys import ABOVE_ALL_KEYS
-from nokv.storage.lmdb_engine.pages import IN_OVERFLOW, LEAF, Nodes, Pages, Record, Tree
+from nokv.storage.lmdb_engine.file_format.pages import IN_OVERFLOW, LEAF, Nodes, Pages, Record, Tree
 
 SCAN_PAGES_MAX: Final = 8
 """Number of checked pages of each kind that a tree remembers for a scan, which needs only its present path."""

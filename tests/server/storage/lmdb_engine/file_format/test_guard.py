@@ -9,7 +9,7 @@ import pytest
 
 from nokv.storage.engine import ColumnFamily, CorruptionError
 from nokv.storage.lmdb_engine.engine import LmdbEngine
-from nokv.storage.lmdb_engine.reads import database_name
+from nokv.storage.lmdb_engine.file_format import database_name
 from nokv.storage.sizes.buckets import buckets_of
 from ops.cluster_tests.damage.faults import damage_page, pages_of_records, used_pages
 

@@ -7,8 +7,8 @@ from random import Random
 import pytest
 
 from nokv.storage.engine import Block, ColumnFamily, CorruptionError, StorageError, first_block
-from nokv.storage.lmdb_engine.checksums import seal, verify_all
-from nokv.storage.lmdb_engine.engine import DATA_FILE, LmdbEngine
+from nokv.storage.lmdb_engine.engine import LmdbEngine
+from nokv.storage.lmdb_engine.file_format import DATA_FILE, seal, verify_all
 from nokv.storage.lmdb_engine.reader import LmdbReader
 from ops.cluster_tests.damage.faults import PAGE_BYTES, WAYS, damage_page, hide_keys, pages_of_records, used_pages
 

@@ -9,7 +9,7 @@ The format of LMDB 0.9, on a machine with 64 bits and little-endian integers (me
     overflow := u64(number) u16 u16(flags) u32(pages) value
 
 Nodes are padded to an even length, and fill the end of their page without gaps. A meta page has two trees: the list of
-free pages (holes.py), and the main database, whose values are the trees of the column families.
+free pages (free_list.py), and the main database, whose values are the trees of the column families.
 """
 
 import errno
@@ -23,14 +23,19 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from nokv.storage.disk import raise_os_error
-from nokv.storage.engine import REJOIN_REMEDY, CorruptionError
-from nokv.storage.lmdb_engine.file_check import MAGIC
+from nokv.storage.engine import REJOIN_REMEDY, ColumnFamily, CorruptionError
+from nokv.storage.lmdb_engine.file_format.file_check import MAGIC
 from nokv.system import files
 from nokv.system.files import BLOCK_BYTES
+
+DATA_FILE: Final = "data.mdb"
+"""The name that LMDB gives the file in the directory of an environment."""
 
 PAGE: Final = struct.Struct("<Q2xHH2x")
 NODE: Final = struct.Struct("<IHH")
 TREE: Final = struct.Struct("<4xHHQQQQQ")
+PAGE_HEADER_BYTES: Final = PAGE.size
+NODE_HEADER_BYTES: Final = NODE.size
 BRANCH: Final = 1
 LEAF: Final = 2
 OVERFLOW: Final = 4
@@ -56,6 +61,16 @@ class Tree(NamedTuple):
     overflow_pages: int
     records: int
     root: int
+
+
+def parse_tree(description: bytes) -> Tree:
+    """Decode a tree of a meta page or of the main database."""
+    return Tree(*TREE.unpack(description))
+
+
+def database_name(cf: ColumnFamily) -> bytes:
+    """The name of a column family in LMDB's main database."""
+    return cf.name.lower().encode()
 
 
 Record = tuple[bytes, int, int, bytes]
@@ -268,8 +283,8 @@ class PageFile(Pages):
         except BaseException:
             self.close()
             raise
-        self.free: Final = Tree(*TREE.unpack(free))
-        self.main: Final = Tree(*TREE.unpack(main))
+        self.free: Final = parse_tree(free)
+        self.main: Final = parse_tree(main)
 
     def close(self) -> None:
         """Release the file."""

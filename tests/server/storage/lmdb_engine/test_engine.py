@@ -26,8 +26,8 @@ from nokv.storage.engine import (
     StorageError,
 )
 from nokv.storage.keys import TS_BYTES, versioned_key
-from nokv.storage.lmdb_engine.checksums import seal, unseal
 from nokv.storage.lmdb_engine.engine import LmdbEngine
+from nokv.storage.lmdb_engine.file_format import seal, unseal
 from nokv.storage.lmdb_engine.reader import LmdbReader, parse_reader_table, reader_table
 from nokv.storage.sizes.buckets import buckets_of, joined
 

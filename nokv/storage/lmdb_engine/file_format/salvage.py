@@ -19,13 +19,23 @@ from typing import Final, NamedTuple
 
 from nokv.storage.engine import Block, ColumnFamily, CorruptionError, StorageError, first_block, without_remedy
 from nokv.storage.keys import ABOVE_ALL_KEYS
-from nokv.storage.lmdb_engine.checksums import unseal
-from nokv.storage.lmdb_engine.engine import DATA_FILE
-from nokv.storage.lmdb_engine.file_check import MAGIC
-from nokv.storage.lmdb_engine.head import head_to_restore
-from nokv.storage.lmdb_engine.pages import IN_OVERFLOW, META, META_PAGES, TREE, OtherLayoutError, Pages, Record, Tree
-from nokv.storage.lmdb_engine.reads import database_name
-from nokv.storage.lmdb_engine.tree_check import DEPTH_MAX
+from nokv.storage.lmdb_engine.file_format.checksums import unseal
+from nokv.storage.lmdb_engine.file_format.file_check import MAGIC
+from nokv.storage.lmdb_engine.file_format.head import head_to_restore
+from nokv.storage.lmdb_engine.file_format.pages import (
+    DATA_FILE,
+    IN_OVERFLOW,
+    META,
+    META_PAGES,
+    TREE,
+    OtherLayoutError,
+    Pages,
+    Record,
+    Tree,
+    database_name,
+    parse_tree,
+)
+from nokv.storage.lmdb_engine.file_format.tree_check import DEPTH_MAX
 
 PAGE_SIZES: Final = (4096, 8192, 16384, 32768, 65536)
 CACHED_LEAVES: Final = 64
@@ -105,7 +115,7 @@ class SalvageReader:
             page = head[offset : offset + META.size] if head else _read_or_zeros(fd, offset, META.size)
             magic, _version, free, main, last_page, transaction = META.unpack(page)
             if magic == MAGIC:
-                metas.append(_Meta(transaction, Tree(*TREE.unpack(free)), Tree(*TREE.unpack(main)), last_page))
+                metas.append(_Meta(transaction, parse_tree(free), parse_tree(main), last_page))
             else:
                 self.findings.append(f"{self._path} is damaged: meta page {number} is wrong")
         metas.sort(reverse=True)
@@ -174,7 +184,7 @@ class _Commit:
         descriptions = {cf: described.get(database_name(cf), b"") for cf in ColumnFamily}
         if any(len(description) != TREE.size for description in descriptions.values()):
             raise pages.damage("the description of a database is wrong")
-        self._trees: Final = {cf: Tree(*TREE.unpack(description)) for cf, description in descriptions.items()}
+        self._trees: Final = {cf: parse_tree(description) for cf, description in descriptions.items()}
         self._free: Final = self._free_pages(meta.free)
         self._foreign: Final = set[int]()
         """Leaves that have no key of the place at which their tree refers to them."""

@@ -6,7 +6,8 @@ from random import Random
 import pytest
 
 from nokv.storage.engine import ColumnFamily, CorruptionError
-from nokv.storage.lmdb_engine.engine import DATA_FILE, LmdbEngine
+from nokv.storage.lmdb_engine.engine import LmdbEngine
+from nokv.storage.lmdb_engine.file_format import DATA_FILE
 from ops.cluster_tests.damage.faults import PAGE_BYTES, hide_keys
 
 WRITE = ColumnFamily.WRITE

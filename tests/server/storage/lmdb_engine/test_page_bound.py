@@ -1,4 +1,4 @@
-"""The estimate of how many pages a checkpoint writes, in extreme cases. test_lmdb_engine.py compares the estimate with
+"""The estimate of how many pages a checkpoint writes, in extreme cases. test_engine.py compares the estimate with
 LMDB."""
 
 from hypothesis import given

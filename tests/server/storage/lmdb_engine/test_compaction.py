@@ -16,8 +16,8 @@ from nokv.runtime import fault_sites
 from nokv.storage.engine import ColumnFamily, OutOfSpaceError, Reader, SnapshotExpiredError, StorageError
 from nokv.storage.keys import EMPTY_RANGES_KEY, versioned_key
 from nokv.storage.lmdb_engine.compaction import FileCopy
-from nokv.storage.lmdb_engine.engine import DATA_FILE, MIB, LmdbEngine, LmdbSnapshot
-from nokv.storage.lmdb_engine.holes import FreePages
+from nokv.storage.lmdb_engine.engine import MIB, LmdbEngine, LmdbSnapshot
+from nokv.storage.lmdb_engine.file_format import DATA_FILE, FreePages
 from nokv.storage.lmdb_engine.reader import LmdbReader
 from nokv.storage.sizes.buckets import buckets_of
 from nokv.system import files
@@ -282,7 +282,7 @@ def test_each_page_is_either_in_a_tree_or_listed_as_free(engine: LmdbEngine, tmp
     with open(tmp_path / "db" / DATA_FILE, "rb") as file:
         depth, *own = struct.unpack("<H3Q", os.pread(file.fileno(), 26, newest % 2 * 4096 + 46))
         free = FreePages(file.fileno(), 4096, newest)
-        pages = [page for _key, first, count in free.runs(newest) for page in range(first, first + count)]
+        pages = [page for _key, first, count in free.runs(newest, MIB) for page in range(first, first + count)]
     assert depth > 1 and all(own)
     assert len(pages) == len(set(pages)) == free.last_page - 1 - used - sum(own)
 

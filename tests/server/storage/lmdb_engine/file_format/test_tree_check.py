@@ -11,9 +11,9 @@ import pytest
 
 from nokv.storage.crashes import CRASHES_MAX, has_crashed_repeatedly, record_crash
 from nokv.storage.engine import ColumnFamily, CorruptionError
-from nokv.storage.lmdb_engine import tree_check
-from nokv.storage.lmdb_engine.engine import DATA_FILE, LmdbEngine
-from nokv.storage.lmdb_engine.pages import TREE, PageFile, Tree
+from nokv.storage.lmdb_engine.engine import LmdbEngine
+from nokv.storage.lmdb_engine.file_format import DATA_FILE, tree_check
+from nokv.storage.lmdb_engine.file_format.pages import TREE, PageFile, Tree
 from nokv.storage.lmdb_engine.reader import LmdbReader
 from ops.cluster_tests.damage.faults import PAGE_BYTES, TREE_PLACES, WAYS, damage_page, hide_keys, used_pages
 

@@ -25,7 +25,7 @@ from google_crc32c import extend
 
 from nokv.storage.disk import raise_os_error, replace_file
 from nokv.storage.engine import REJOIN_REMEDY, CorruptionError, StorageError
-from nokv.storage.lmdb_engine.file_check import ACCESS_REMEDY, check_file
+from nokv.storage.lmdb_engine.file_format.file_check import ACCESS_REMEDY, check_file
 from nokv.system import files
 from nokv.system.paths import is_missing
 

@@ -15,8 +15,8 @@ from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
 from nokv.storage.keys import ABOVE_ALL_KEYS
-from nokv.storage.lmdb_engine.checked_tree import CheckedTree
-from nokv.storage.lmdb_engine.pages import TREE, Pages, Tree
+from nokv.storage.lmdb_engine.file_format.checked_tree import CheckedTree
+from nokv.storage.lmdb_engine.file_format.pages import Pages, Tree, parse_tree
 
 KEPT_PAGES_MAX: Final = 512
 """Number of checked pages of each kind that a tree remembers. A page takes up to 20 kB."""
@@ -27,7 +27,7 @@ class GuardedTransaction:
 
     def __init__(self, txn: Any, pages: Pages, names: dict[Any, bytes]) -> None:
         self.unguarded: Final = txn
-        self._guards: Final = {db: _Guard(pages, Tree(*TREE.unpack(txn.get(name)))) for db, name in names.items()}
+        self._guards: Final = {db: _Guard(pages, parse_tree(txn.get(name))) for db, name in names.items()}
 
     def id(self) -> int:
         """The number of the transaction."""

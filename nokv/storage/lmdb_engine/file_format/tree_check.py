@@ -20,8 +20,8 @@ from typing import Final
 from nokv.storage.disk import raise_os_error
 from nokv.storage.engine import ColumnFamily
 from nokv.storage.keys import ABOVE_ALL_KEYS
-from nokv.storage.lmdb_engine.checksums import unseal, verify_all
-from nokv.storage.lmdb_engine.pages import (
+from nokv.storage.lmdb_engine.file_format.checksums import unseal, verify_all
+from nokv.storage.lmdb_engine.file_format.pages import (
     AHEAD_PAGES_MAX,
     IN_OVERFLOW,
     LEAF,
@@ -31,8 +31,9 @@ from nokv.storage.lmdb_engine.pages import (
     PageFile,
     Record,
     Tree,
+    database_name,
+    parse_tree,
 )
-from nokv.storage.lmdb_engine.reads import database_name
 
 STEP_S: Final = 0.0005
 """Time after which a step ends."""
@@ -178,7 +179,7 @@ class _Walk:
             for name, flags, value_bytes, value in leaf:
                 if name not in families or (flags, value_bytes) != (_IS_TREE, TREE.size) or TREE.unpack(value)[0]:
                     raise self._file.damage(f"the description of the database {name!r} is wrong")
-                trees[families[name]] = Tree(*TREE.unpack(value))
+                trees[families[name]] = parse_tree(value)
         return trees
 
     def _leaves(self, tree: Tree, after: bytes, *, has_numbers: bool) -> Iterator[tuple[int, bytes, bytes]]:

@@ -18,7 +18,8 @@ from nokv.proto.ids import LATEST, Ts
 from nokv.proto.kv import ScanReply
 from nokv.storage.engine import ColumnFamily
 from nokv.storage.keys import encode_key, encode_ts
-from nokv.storage.lmdb_engine.engine import DATA_FILE, MIB, LmdbEngine
+from nokv.storage.lmdb_engine.engine import MIB, LmdbEngine
+from nokv.storage.lmdb_engine.file_format import DATA_FILE
 from nokv.storage.snapshot import BEGIN, read_chunk
 
 KEYS = [b"%0100d" % number for number in range(8000)]

@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from nokv.storage.lmdb_engine.pages import LEAF, PAGE, Nodes, Pages
+from nokv.storage.lmdb_engine.file_format.pages import LEAF, PAGE, Nodes, Pages
 from nokv.system import files, mappings
 
 

@@ -16,9 +16,9 @@ from typing import Final, NamedTuple
 
 from nokv.storage.engine import ESTIMATE_BUCKETS_MAX, Bucket
 from nokv.storage.keys import TS_BYTES
-from nokv.storage.lmdb_engine.checksums import CHECKSUM_BYTES
-from nokv.storage.lmdb_engine.file_check import MAGIC
-from nokv.storage.lmdb_engine.pages import BRANCH, IN_OVERFLOW, LEAF, NODE, PAGE, TREE
+from nokv.storage.lmdb_engine.file_format.checksums import CHECKSUM_BYTES
+from nokv.storage.lmdb_engine.file_format.file_check import MAGIC
+from nokv.storage.lmdb_engine.file_format.pages import BRANCH, IN_OVERFLOW, LEAF, NODE, PAGE, TREE
 from nokv.system import files
 
 PAGE_FILL: Final = 0.6

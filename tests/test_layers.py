@@ -612,7 +612,7 @@ def test_the_list_of_pure_modules_contains_only_existing_ones() -> None:
 
 def test_only_the_lmdb_engine_imports_lmdb() -> None:
     users = {name for name in MODULES for module, _, _ in imports(name) if module.partition(".")[0] == "lmdb"}
-    assert users <= {f"storage.lmdb_engine.{name}" for name in ("compaction", "engine", "reader", "reads")}
+    assert users <= {f"storage.lmdb_engine.{name}" for name in ("compaction", "engine", "reader", "reads", "writes")}
 
 
 def test_the_file_format_of_lmdb_has_one_entry() -> None:

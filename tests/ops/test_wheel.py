@@ -34,7 +34,8 @@ workers/hibernation/hibernation workers/metrics/load_watch workers/region_host w
 workers/replica/pending_sync workers/replica/reads workers/timestamps/write_timestamps workers/transport/connections
 workers/policies/contention workers/policies/space workers/policies/timestamps workers/worker_state
 workers/transport/raft_sender workers/worker mvcc/footprint raft/sizes status/buckets workers/metrics/key_samples
-commits/machine workers/transactions/coordinator workers/transactions/relay
+commits/machine storage/lmdb_engine/writes storage/lmdb_engine/file_format/checksums
+workers/transactions/coordinator workers/transactions/relay
 """
 """Modules that each request passes through."""
 BASE = ast.parse("from msgspec import Struct\nclass Message(Struct): ...")

@@ -2,6 +2,7 @@
 
 - `engine`        the engine: one transaction that stays open between checkpoints
 - `reads`         reads of a transaction that verify their results
+- `writes`        writes to the open transaction, and reports each change
 - `reader`        reads the environment of a stopped node, without changing it
 - `blocks`        reads many adjacent records with all checks, for copies, scrubs and backups
 - `read_ahead`    lets the kernel read ahead for scans, but not for point reads

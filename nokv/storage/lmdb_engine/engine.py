@@ -15,7 +15,7 @@ properties of LMDB determine its design:
    thread syncs, while the owner may already use the next transaction. file_format/head.py undoes a commit that a crash
    has left incomplete.
 
-The file only grows. compaction.py replaces it by a smaller one.
+reads.py and writes.py use the open transaction. The file only grows, and compaction.py replaces it by a smaller one.
 
 An environment is open at most once in a process, and never used in a forked child. After an OutOfSpaceError the open
 transaction is unchanged. Any other failure of a checkpoint closes the engine.
@@ -24,11 +24,10 @@ transaction is unchanged. Any other failure of a checkpoint closes the engine.
 import logging
 import os
 from bisect import bisect_left
-from collections.abc import Callable, Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from itertools import islice
-from operator import add, ne
 from pathlib import Path
 from threading import Event
 from typing import Any, ClassVar, Final
@@ -53,17 +52,13 @@ from nokv.storage.engine import (
     OutOfSpaceError,
     SnapshotExpiredError,
     StorageError,
-    Tally,
-    Tracker,
-    Watcher,
     first_block,
 )
-from nokv.storage.keys import ENGINE_KEY_BYTES_MAX, STAMP_KEYS, TS_BYTES
+from nokv.storage.keys import STAMP_KEYS
 from nokv.storage.lmdb_engine.compaction import FileCopy, free_file, leftover_copies, readers_of, remove_copies
 from nokv.storage.lmdb_engine.file_format import (
     CHECKSUM_BYTES,
     DATA_FILE,
-    PAGE_FILL,
     BorrowedPages,
     GuardedTransaction,
     Pages,
@@ -73,19 +68,16 @@ from nokv.storage.lmdb_engine.file_format import (
     forget_head,
     head_to_restore,
     keep_head,
-    misplaced,
     prefetch_value,
     restore_head,
     sample_tree,
-    seal,
-    seal_all,
 )
 from nokv.storage.lmdb_engine.holes import CHUNK_BYTES, HolePuncher, fill_holes
 from nokv.storage.lmdb_engine.lock_file import LOCK_FILE, own_lock_file
-from nokv.storage.lmdb_engine.page_bound import FREE_LIST_SHARE, PageBound, bound_of
-from nokv.storage.lmdb_engine.page_filling import LIFTED_PAGES_MAX, parts_of, records_to_lift
-from nokv.storage.lmdb_engine.read_ahead import LONG_VALUE_BYTES, ReadAhead
+from nokv.storage.lmdb_engine.page_bound import FREE_LIST_SHARE, bound_of
+from nokv.storage.lmdb_engine.read_ahead import ReadAhead
 from nokv.storage.lmdb_engine.reads import Closed, LmdbReads, check_run, translate
+from nokv.storage.lmdb_engine.writes import LmdbWrites
 from nokv.system import files
 from nokv.system.paths import exists, is_missing
 
@@ -108,9 +100,6 @@ PREALLOCATE_BYTES: Final = 16 * MIB
 """Step in which the data file grows."""
 READERS_MAX: Final = 64
 """Reader slots of the environment."""
-LONG_READ_BYTES_MAX: Final = 8 * MIB
-"""LMDB tells the size of a value only by reading it. To count removed records exactly, a transaction reads up to this
-many bytes of long values (LONG_VALUE_BYTES or more). After that, sizes are estimated from the number of freed pages."""
 UNWRITTEN_PAGES_MAX: Final = 100_000
 """A transaction with at most this many changed pages has not written to the file yet.
 
@@ -120,7 +109,6 @@ because a hole could destroy such a page.
 
 log: Final = logging.getLogger("nokv.storage")
 
-_WRITE: Final = ColumnFamily.WRITE
 _EXPIRED: Final = "the snapshot has ended, because the LMDB map has grown or the space of a replaced file was needed"
 
 
@@ -185,7 +173,7 @@ class _Registry:
 _REGISTRY: Final = _Registry()
 
 
-class LmdbEngine(LmdbReads):
+class LmdbEngine(LmdbWrites):
     """`Engine` on an LMDB environment in its own directory.
 
     Args:
@@ -201,7 +189,6 @@ class LmdbEngine(LmdbReads):
 
     __slots__ = (
         "_borrowed",
-        "_bound",
         "_checkpoints",
         "_closing",
         "_committed",
@@ -211,13 +198,11 @@ class LmdbEngine(LmdbReads):
         "_file_bytes",
         "_freeing",
         "_last_page",
-        "_long_read_bytes",
         "_map_bytes",
         "_mapped_bytes",
         "_margin_bytes",
         "_old_file",
         "_old_snapshots",
-        "_page_bytes",
         "_path",
         "_preallocate_bytes",
         "_puncher",
@@ -228,15 +213,9 @@ class LmdbEngine(LmdbReads):
         "_step_bytes",
         "_switching",
         "_synced",
-        "_tallies",
         "_thread",
-        "_tracker",
-        "_watched",
-        "_watcher",
         "_written",
-        "copy",
         "has_holes",
-        "is_guarded",
     )
 
     def __init__(
@@ -250,7 +229,7 @@ class LmdbEngine(LmdbReads):
         preallocate_bytes: int = PREALLOCATE_BYTES,
         readers_max: int = READERS_MAX,
     ) -> None:
-        super().__init__((), ReadAhead())
+        super().__init__()
         assert map_bytes_initial >= 2 * map_margin_bytes
         assert map_bytes_step >= 2 * map_margin_bytes
         # Fields that never change.
@@ -269,19 +248,10 @@ class LmdbEngine(LmdbReads):
         """Holds the next transaction until the owner's thread takes it."""
         self._snapshots: list[LmdbSnapshot] = []
         self._checkpoints = 0
-        self._watched: ColumnFamily | None = None
-        self._watcher: Watcher | None = None
-        self._tracker: Tracker | None = None
-        self._tallies: list[Tally | None] = [None for _ in ColumnFamily]
-        self._long_read_bytes = 0
         self._committed: Pages | None = None
         self._borrowed: BorrowedPages | None = None
         """Both have the pages of the last commit. They are created when the open transaction first needs them."""
-        self.is_guarded = False
-        """See Engine."""
         # The state of a compaction.
-        self.copy: FileCopy | None = None
-        """The new file, until a checkpoint has switched to it."""
         self.has_holes = False
         """Whether free pages of the file have no disk space (holes.py)."""
         self._puncher: HolePuncher | None = None
@@ -339,237 +309,6 @@ class LmdbEngine(LmdbReads):
         if self._txn.stat(self._dbs[cf])["overflow_pages"] and self._cursors[cf].set_key(key):
             prefetch_value(self._data_fd, self._txn.get(database_name(cf)), self._page_bytes, key)
 
-    # ---- writes ----
-
-    def put(self, cf: ColumnFamily, key: bytes, value: bytes) -> None:
-        """Set `key` in the open transaction."""
-        assert 0 < len(key) <= ENGINE_KEY_BYTES_MAX
-        self._empty[cf] = False
-        stored = seal(cf, key, value)
-        size_bytes = len(key) + len(value)
-        tally = self._tallies[cf]
-        try:
-            if tally is None:
-                self._txn.put(key, stored, True, True, False, self._dbs[cf])
-            else:
-                # The cursor finds the place of the record once. It then writes there without another search.
-                cursor = self._cursors[cf]
-                encoded = key[:-TS_BYTES]
-                is_first = cf is _WRITE and not (cursor.set_range(encoded) and cursor.key().startswith(encoded))
-                if cursor.put(key, stored, True, False):
-                    tally.added(key, size_bytes, is_first, value if cf is _WRITE else b"")
-                    if self._tracker is not None:
-                        self._tracker.added(cf, key, value, is_first)
-                else:
-                    self._delete_counted(cf, key, tally)
-                    self._bound.note(cf, 0)
-                    self.put(cf, key, value)
-                    return
-        except lmdb.Error as error:
-            raise self._failed(translate(error, "writing")) from error
-        self._bound.note(cf, size_bytes)
-        if self.copy is not None:
-            self.copy.put(cf, key, stored)
-        if cf is self._watched and self._watcher is not None:
-            self._watcher.written(key, value)
-
-    def delete(self, cf: ColumnFamily, key: bytes) -> bool:
-        """Remove `key`; True if it was there."""
-        assert 0 < len(key) <= ENGINE_KEY_BYTES_MAX
-        tally = self._tallies[cf]
-        try:
-            found: bool = (
-                self._txn.delete(key, b"", self._dbs[cf]) if tally is None else self._delete_counted(cf, key, tally)
-            )
-        except lmdb.Error as error:
-            raise self._failed(translate(error, "deleting")) from error
-        if found:
-            self._bound.note(cf, 0)
-            if self.copy is not None:
-                self.copy.delete(cf, key)
-            if cf is self._watched and self._watcher is not None:
-                self._watcher.removed([key])
-        return found
-
-    def _delete_counted(self, cf: ColumnFamily, key: bytes, tally: Tally) -> bool:
-        """Remove `key` and report its size; True if it was there."""
-        cursor = self._cursors[cf]
-        if not cursor.set_key(key):
-            return False
-        estimated = cf is not _WRITE and self._long_read_bytes >= LONG_READ_BYTES_MAX
-        if estimated:
-            pages = self._txn.stat(self._dbs[cf])["overflow_pages"]
-            cursor.delete()
-            pages -= self._txn.stat(self._dbs[cf])["overflow_pages"]
-            value_bytes = max(pages * self._page_bytes - self._page_bytes // 2, 0)
-        else:
-            if cf is not _WRITE and self._ahead.cold_checks and not self._ahead.is_on:
-                self._prefetch(cf, key)
-            value_bytes = len(cursor.value()) - CHECKSUM_BYTES
-            cursor.delete()
-            if value_bytes >= LONG_VALUE_BYTES:
-                self._long_read_bytes += value_bytes
-                self._ahead.check()
-        encoded = key[:-TS_BYTES]
-        was_last = cf is _WRITE and not (cursor.set_range(encoded) and cursor.key().startswith(encoded))
-        tally.removed(key, len(key) + value_bytes, was_last=was_last, estimated=estimated)
-        return True
-
-    def put_run(self, cf: ColumnFamily, keys: Sequence[bytes], values: Sequence[bytes]) -> None:
-        """Set ascending keys in the open transaction."""
-        following = self.seek_key(cf, keys[0])
-        # Stored keys lie among the new keys, so each write may change a different page and is counted alone.
-        if following is not None and following <= keys[-1]:
-            for key, value in zip(keys, values, strict=True):
-                self.put(cf, key, value)
-            return
-        are_first = self._only_versions(cf, keys) if self._tallies[cf] is not None else []
-        self._put_new(cf, keys, values, are_first, self._bound.note_new_run)
-        if cf is self._watched and self._watcher is not None:
-            self._watcher.written_run(keys, values, is_adjacent=False)
-
-    def add_commits(
-        self, keys: Sequence[bytes], values: Sequence[bytes], are_first: Sequence[bool], *, is_adjacent: bool
-    ) -> None:
-        """See Engine."""
-        self._put_new(_WRITE, keys, values, are_first, self._bound.note_all)
-        if self._watched is _WRITE and self._watcher is not None:
-            self._watcher.written_run(keys, values, is_adjacent=is_adjacent)
-
-    def _put_new(
-        self,
-        cf: ColumnFamily,
-        keys: Sequence[bytes],
-        values: Sequence[bytes],
-        are_first: Sequence[bool],
-        note: Callable[[int, Sequence[int]], None],
-    ) -> None:
-        """Store and count ascending keys that do not exist. `note` counts their changes for the PageBound."""
-        sizes = list(map(add, map(len, keys), map(len, values), strict=True))
-        self._empty[cf] = False
-        stored = seal_all(cf, keys, values)
-        cursor = self._cursors[cf]
-        try:
-            fills = cf in COUNTED_FAMILIES and not self.is_guarded
-            for part, is_gap in parts_of(cursor, keys, sizes, self._page_bytes) if fills else [(slice(None), False)]:
-                if is_gap:
-                    self._fill_gap(cf, keys[part], stored[part])
-                    self._bound.note_new_run(cf, sizes[part])
-                else:
-                    cursor.putmulti(zip(keys[part], stored[part], strict=True))
-                    note(cf, sizes[part])
-        except lmdb.Error as error:
-            raise self._failed(translate(error, "writing")) from error
-
-        if (tally := self._tallies[cf]) is not None:
-            tally.added_run(keys, sizes, are_first, values if cf is _WRITE else [b""] * len(keys))
-            if self._tracker is not None:
-                self._tracker.added_run(cf, keys, values, are_first)
-        if self.copy is not None:
-            for key, value in zip(keys, stored, strict=True):
-                self.copy.put(cf, key, value)
-
-    def _fill_gap(self, cf: ColumnFamily, keys: Sequence[bytes], stored: list[bytes]) -> None:
-        """Store adjacent new records so that their pages are full (page_filling.py)."""
-        cursor = self._cursors[cf]
-        first_key = keys[0]
-        pairs = zip(keys, stored, strict=True)
-        if not cursor.set_range(first_key):
-            if cursor.putmulti(pairs, append=True)[1] != len(keys):  # LMDB skips a key that is not the last
-                self._abort("an append has failed")
-                raise self._failed(misplaced(cf, first_key))
-            return
-
-        lifted: list[tuple[bytes, bytes]] = []
-        if (pages := self._committed_pages()) is not None:
-            with suppress(CorruptionError):
-                lifted = records_to_lift(cursor, cf, self._checked_tree(pages, cf), first_key)
-        if not lifted:
-            cursor.putmulti(pairs)
-            return
-
-        try:
-            for key, _value in lifted:
-                if not self._txn.delete(key, b"", self._dbs[cf]):
-                    raise self._failed(misplaced(cf, key))
-            cursor.putmulti(pairs)
-            cursor.putmulti(lifted)
-        except BaseException:
-            self._abort("lifted records could not be stored again")  # no checkpoint may save their deletion
-            raise
-        self._bound.note_deleted_run(cf, LIFTED_PAGES_MAX)
-        self._bound.note_new_run(cf, [len(key) + len(value) for key, value in lifted])
-
-    def delete_run(self, cf: ColumnFamily, start: bytes, end: bytes, records_max: int) -> int:
-        """Remove the first keys of a range, and return their number."""
-        keys: list[bytes] = []
-        sizes: list[int] = []
-        self._ahead.begin_bulk()
-        try:
-            cursor = self._cursors[cf]
-            before = self._txn.stat(self._dbs[cf])
-            cursor.set_range(start)
-            # a deletion moves the cursor to the next key, which is b"" at the end
-            while len(keys) < records_max and (key := cursor.key()) and (not end or key < end):
-                if cf is _WRITE or self._long_read_bytes < LONG_READ_BYTES_MAX:
-                    sizes.append(len(key) + (value_bytes := len(cursor.value()) - CHECKSUM_BYTES))
-                    if value_bytes >= LONG_VALUE_BYTES:
-                        self._long_read_bytes += value_bytes
-                cursor.delete()
-                keys.append(key)
-            freed = {name: max(0, before[name] - now) for name, now in self._txn.stat(self._dbs[cf]).items()}
-        except lmdb.Error as error:
-            raise self._failed(translate(error, "deleting")) from error
-        if not keys:
-            return 0
-        self._bound.note_deleted_run(cf, freed["leaf_pages"] + freed["branch_pages"])
-        if self.copy is not None:
-            for key in keys:
-                self.copy.delete(cf, key)
-        if (tally := self._tallies[cf]) is not None:
-            if estimated := len(sizes) < len(keys):
-                freed_bytes = int((freed["leaf_pages"] * PAGE_FILL + freed["overflow_pages"]) * self._page_bytes)
-                sizes = [freed_bytes // len(keys)] * len(keys)
-            tally.removed_run(keys, sizes, self._only_versions(cf, keys), estimated=estimated)
-        if cf is self._watched and self._watcher is not None:
-            self._watcher.removed(keys)
-        return len(keys)
-
-    def _only_versions(self, cf: ColumnFamily, keys: Sequence[bytes]) -> list[bool]:
-        """For each key of a run (the adjacent keys of `put_run` or `delete_run`), say whether its record adds or
-        removes a whole user key in WRITE.
-
-        One record is marked for each user key that has no versions outside the run.
-
-        REQUIRES: the run is not stored, and no stored key lies between its keys.
-        """
-        if cf is not _WRITE:
-            return [False] * len(keys)
-        encoded = [key[:-TS_BYTES] for key in keys]
-        marks = [True, *map(ne, encoded[1:], encoded, strict=False)]
-        for edge in (encoded[0], encoded[-1]):
-            found = self.seek_key(cf, edge)
-            if found is not None and found.startswith(edge):
-                marks[encoded.index(edge)] = False
-        return marks
-
-    def watch(self, cf: ColumnFamily, watcher: Watcher) -> None:
-        """Tell `watcher` of each change of a column family from now on."""
-        self._watched = cf
-        self._watcher = watcher
-
-    def watcher(self, cf: ColumnFamily) -> Watcher | None:
-        """The watcher of a column family, or None."""
-        return self._watcher if cf is self._watched else None
-
-    def track(self, tracker: Tracker) -> None:
-        """Tell `tracker` of each new record from now on."""
-        self._tracker = tracker
-
-    def tracker(self) -> Tracker | None:
-        """The tracker, or None."""
-        return self._tracker
-
     def transaction(self) -> int:
         """Number of the open transaction."""
         if self._switching and self.copy is not None:
@@ -577,19 +316,7 @@ class LmdbEngine(LmdbReads):
         number: int = self._txn.id()
         return number
 
-    def dirty_bytes(self) -> int:
-        """Upper estimate of what the next checkpoint must write."""
-        return (self._bound.known_estimate or self._bound.estimate()) * self._page_bytes
-
     # ---- sizes ----
-
-    def count(self, tally: Tally) -> None:
-        """Tell `tally` the size of each change from now on."""
-        self._tallies = [tally if cf in COUNTED_FAMILIES else None for cf in ColumnFamily]
-
-    def tally(self) -> Tally | None:
-        """The tally, or None."""
-        return self._tallies[_WRITE]
 
     def first_keys(self, cf: ColumnFamily, start: bytes, end: bytes, count: int) -> list[bytes]:
         """The first keys of a range."""
@@ -653,15 +380,6 @@ class LmdbEngine(LmdbReads):
             self._running = self._begin_commit(written, on_written)
         self._written = written
         self._running.add_done_callback(lambda _: on_done())
-
-    def _store_derived_data(self) -> None:
-        if self._watcher is not None:
-            self._watcher.before_checkpoint()
-        if self._tracker is not None:
-            self._tracker.before_checkpoint()
-        if (tally := self.tally()) is not None:
-            tally.before_checkpoint()
-        self._long_read_bytes = 0
 
     def _begin_commit(self, written: Future[Any], on_written: Callable[[], None] | None) -> Future[None]:
         self._store_derived_data()
@@ -1007,7 +725,7 @@ class LmdbEngine(LmdbReads):
         try:
             txn = self._env.begin(write=True, buffers=False)
             self._last_page = self._env.info()["last_pgno"]
-            self._bound: PageBound = bound_of(self._env, txn, self._dbs)
+            self._bound = bound_of(self._env, txn, self._dbs)
         except lmdb.Error as error:
             if txn is not None:
                 txn.abort()

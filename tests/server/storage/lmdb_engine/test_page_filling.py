@@ -120,7 +120,7 @@ def test_a_failure_before_the_lifted_records_are_back_aborts_the_transaction(tmp
     with closing(LmdbEngine(tmp_path)) as engine:
         put(engine, keys_of(b"z/", range(5)))
         engine.checkpoint()
-        monkeypatch.setattr("nokv.storage.lmdb_engine.engine.seal_all", lambda _cf, keys, _values: [0] * len(keys))
+        monkeypatch.setattr("nokv.storage.lmdb_engine.writes.seal_all", lambda _cf, keys, _values: [0] * len(keys))
 
         with pytest.raises(TypeError):
             put(engine, keys_of(b"a/", range(500)))

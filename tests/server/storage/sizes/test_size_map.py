@@ -14,8 +14,9 @@ from nokv.proto.ids import Ts
 from nokv.proto.placement.scheduling import UNKNOWN_BYTES
 from nokv.storage.engine import COUNTED_FAMILIES, ColumnFamily, Engine
 from nokv.storage.keys import BUCKETS_KEY, decode_key, encode_bounds, encode_key, prefix_bounds, versioned_key
-from nokv.storage.lmdb_engine.engine import LONG_READ_BYTES_MAX, LmdbEngine
+from nokv.storage.lmdb_engine.engine import LmdbEngine
 from nokv.storage.lmdb_engine.file_format import DATA_FILE, sample_tree
+from nokv.storage.lmdb_engine.writes import LONG_READ_BYTES_MAX
 from nokv.storage.memory_engine import MemoryEngine
 from nokv.storage.sizes import buckets, size_map
 from nokv.storage.sizes.buckets import BUCKET_RECORDS_MAX, buckets_of

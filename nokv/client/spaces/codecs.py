@@ -416,14 +416,14 @@ class Json[T](_Typed[T]):
         with suppress(ArithmeticError, TypeError, ValueError):  # the comparison of a decimal or an array may fail
             if read == value:
                 return result
+        with suppress(*_FAILURES, TypeError):
+            if _fingerprint(value) == _fingerprint(read):
+                return result
         if len(self._encode_untyped(msgspec.json.decode(data))) < len(data) and _has_duplicate_keys(data):
             raise CodecError(
                 'a dict has two keys that are the same in JSON, such as 1 and "1": declare the type of the keys, '
                 "as in Json(dict[int, int]), or use Msgpack"
             )
-        with suppress(*_FAILURES, TypeError):
-            if _fingerprint(value) == _fingerprint(read):
-                return result
         kept = collections.Counter(bytes(part) for _path, part in leaves(read) if isinstance(part, _BYTES))
         for path, part in leaves(value):
             if isinstance(part, float) and not math.isfinite(part):

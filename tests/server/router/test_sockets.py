@@ -108,7 +108,7 @@ def test_no_kind_is_accepted_on_the_wrong_plane(rig: Rig) -> None:
         client.send(encode(kind, kind, 1, b"client"))
         peer.send(peer_hello() + encode(kind, kind, 1, b"peer"))
     expected = {(b"C", kind) for kind in range(16, 80) if plane_allows(Plane.CLIENT, kind)}
-    expected |= {(b"P", kind) for kind in range(95, 112) if plane_allows(Plane.PEER, kind)}
+    expected |= {(b"P", kind) for kind in range(94, 112) if plane_allows(Plane.PEER, kind)}
     arrived: set[tuple[bytes, int]] = set()
     while len(arrived) < len(expected):
         for address, frames in receive_link(worker):
@@ -116,7 +116,7 @@ def test_no_kind_is_accepted_on_the_wrong_plane(rig: Rig) -> None:
                 assert frame.body == (b"client" if address[:1] == b"C" else b"peer")
                 arrived.add((address[:1], frame.kind))
     refused_client = sum(not plane_allows(Plane.CLIENT, kind) for kind in range(256))
-    refused_peer = 256 - sum(95 <= kind < 112 for kind in range(256))
+    refused_peer = 256 - sum(94 <= kind < 112 for kind in range(256))
     wait_until(
         lambda: rig.stats.refused_plane == refused_client + refused_peer,
         "the router has refused every frame of a wrong kind",

@@ -38,7 +38,7 @@ from nokv.mvcc.two_phase.commit import commit_lock
 from nokv.proto.ids import Ts
 from nokv.proto.key_text import encode
 from nokv.proto.region import Region
-from nokv.recovery.control_plane import backup_timestamp, load_state
+from nokv.recovery.control_plane import backup_time, load_state
 from nokv.recovery.directory import read_node, survey_node
 from nokv.recovery.plan import Loss, Plan, make_plan
 from nokv.recovery.report import report_of
@@ -91,10 +91,10 @@ def back_up_stopped(
             raise BackupRefusedError("these nodes have no replica of any region: give the directories of other nodes")
         _commit_locks(ranges, plan)
 
-        ts = backup_timestamp(surveys, has_control=plan.control.loss is Loss.NONE)
+        ts, wall_ms = backup_time(surveys, has_control=plan.control.loss is Loss.NONE)
         all_parts = zip(parts_of([planned.region for planned in plan.ranges]), plan.ranges, strict=True)
         parts = tuple(part for part, planned in all_parts if planned.loss is not Loss.ALL)
-        made = ClusterTime(ts, plan.wall_ms).made
+        made = ClusterTime(ts, wall_ms).made
         index = BackupIndex(PARTIAL_FORMAT, plan.cluster_id, ts, made, nokv.__version__, parts)
         if any(planned.loss is not Loss.NONE for planned in plan.ranges):
             index = replace(index, format=SALVAGE_FORMAT)

@@ -64,12 +64,17 @@ def first_timestamp(surveys: Sequence[Survey], above: Ts) -> Ts:
     return ts_of(max(max(by_clocks_ms, oracle_time_ms(surveys)) + MARGIN_MS, physical_ms(above) + 1))
 
 
-def backup_timestamp(surveys: Sequence[Survey], *, has_control: bool) -> Ts:
-    """The timestamp of a backup of stopped nodes. Unless they are a majority of the control plane (`has_control`),
-    other nodes may have issued later timestamps, so the result needs the safety margin of a recovery."""
-    if not has_control:
-        return first_timestamp(surveys, Ts(0))
-    return ts_of(max(oracle_time_ms(surveys), *(survey.facts.wall_ms for survey in surveys)) + 1)
+def backup_time(surveys: Sequence[Survey], *, has_control: bool) -> tuple[Ts, int]:
+    """The timestamp of a backup of stopped nodes, and the time of their clocks at which the oracle would issue it.
+
+    Unless they are a majority of the control plane (`has_control`), other nodes may have issued later timestamps, so
+    the timestamp needs the safety margin of a recovery. Both times get that margin: a restore takes their difference
+    for the lead of the oracle, and subtracts it from each time to live.
+    """
+    wall_ms = max(survey.facts.wall_ms for survey in surveys)
+    oracle_ms = max(oracle_time_ms(surveys), wall_ms) + 1
+    ts = ts_of(oracle_ms) if has_control else first_timestamp(surveys, Ts(0))
+    return ts, wall_ms + physical_ms(ts) - oracle_ms
 
 
 def new_group_zero(old: Region, survivors: Sequence[StoreId]) -> Region:

@@ -14,7 +14,7 @@ from nokv.mvcc.key_state import outcome_of
 from nokv.mvcc.records import LockRecord, decode_lock
 from nokv.mvcc.two_phase.commit import commit_lock
 from nokv.proto.ids import ClusterId, StoreId, Ts
-from nokv.recovery.control_plane import backup_timestamp, load_state
+from nokv.recovery.control_plane import backup_time, load_state
 from nokv.recovery.plan import best_control, check_histories, check_survivors, trusted_stores
 from nokv.recovery.ranges import Choice, choose_replicas, has_majority
 from nokv.recovery.salvage.key_ranges import Bounds, KeyRanges, only
@@ -47,6 +47,7 @@ class Salvage(NamedTuple):
     ts: Ts
     """A timestamp above all commits."""
     wall_ms: int
+    """The time of the nodes' clocks that belongs to `ts`."""
     control: ControlSurvey | None
     """None if no directory has a readable state of the control plane."""
     sources: Sequence[Source]
@@ -81,10 +82,11 @@ def combine(stores: Sequence[SalvagedStore]) -> Salvage:
 
     voters = trusted & {survey.store_id for survey in with_control}
     has_control = control is not None and has_majority(control.memberships, voters)
+    ts, wall_ms = backup_time(surveys, has_control=has_control)
     return Salvage(
         cluster_id=surveys[0].cluster_id,
-        ts=backup_timestamp(surveys, has_control=has_control),
-        wall_ms=max(survey.facts.wall_ms for survey in surveys),
+        ts=ts,
+        wall_ms=wall_ms,
         control=control,
         sources=sources,
         doubtful=list(doubtful),

@@ -10,6 +10,7 @@ import msgspec
 import pytest
 
 import nokv
+from nokv.backup.clocks import source_time_ms
 from nokv.backup.errors import BackupDamagedError, BackupRefusedError
 from nokv.backup.files import Directory
 from nokv.backup.restore import restore
@@ -22,6 +23,7 @@ from nokv.proto.ids import Ts
 from nokv.proto.region import Region
 from nokv.recovery import survey
 from nokv.storage.lmdb_engine.file_format import keep_head
+from nokv.system.clocks import wall_ms
 from nokv.testing import AsyncMemoryClient, faults
 from nokv.testing.cluster import LocalCluster
 from tests.cli.backup.following import State, following, restored, state_of
@@ -201,6 +203,13 @@ async def test_the_times_of_the_files_do_not_expire_values(stopped: Stopped, tmp
         os.utime(path, (1_700_000_000, 1_700_000_000))
     assert back_up(tmp_path / "backup", data_dir) == 3
     assert await accepted(tmp_path / "backup") == stopped.state
+
+
+@pytest.mark.parametrize("options", [(), ("--skip-damaged",)])
+def test_the_backup_of_a_minority_keeps_the_expiry_times(stopped: Stopped, tmp_path: Path, options) -> None:
+    back_up(tmp_path, stopped.data_dirs[0], options=options)
+    later_ms = wall_ms() + 3_600_000
+    assert source_time_ms(Directory(tmp_path).read_index(), later_ms) == later_ms
 
 
 def test_a_directory_that_cannot_be_written_is_read(

@@ -396,7 +396,7 @@ PLANTED = {
     "the type of the key may change": [(Indexers, "check_types", nothing), (samples, "check_key_types", nothing)],
     "a tuple is taken for several fields": [(bounds, "_columns", lambda *given: bounds.values.columns_of(given[-1]))],
     "a page of AnyOf repeats a record": [(merges.MergedCursor, "_is_ahead", lambda *_arguments: True)],
-    "a page ignores its filter": [(selection.Selection, "_is_rejected", nothing)],
+    "a page ignores its filter": [(selection.Selection, "_verdict", lambda *_arguments: "returned")],
     "unknown fields are erased": [(RecordCodec, "_merged", lambda _schema, body, *_old: body)],
 }
 

@@ -9,6 +9,7 @@ from nokv.cli.doctor.cluster_checks import check_ranges
 from nokv.cli.doctor.facts import DataFacts, LockFacts, PartFacts, ReadFailure
 from nokv.cli.doctor.finding import Finding, fail, ok, unknown, warn
 from nokv.proto.region import RegionState, printable
+from nokv.storage.datadir import MANIFEST_PART
 from nokv.storage.engine import REJOIN_REMEDY
 
 MAP_FULL_SHARE: Final = 0.90
@@ -184,5 +185,12 @@ def _records(facts: DataFacts, part: PartFacts) -> list[Finding]:
     if not part.deep:
         return []
     if part.records_bad:
-        return [fail("records", f"{place}: {reason}", REJOIN_REMEDY) for reason in part.records_bad]
+        fixes = [f"nokv-node backup SAVED --data-dir {facts.path} --skip-damaged   # saves the intact data"]
+        if part.name == MANIFEST_PART:
+            fixes.append(REJOIN_REMEDY)
+        else:
+            fixes.append(
+                "nokv-node scrub --wait   # after the start; other nodes repair the data if they have replicas"
+            )
+        return [fail("records", f"{place}: {reason}", *fixes) for reason in part.records_bad]
     return [ok("records", f"{place}: {part.records:,} records pass their checksums and fit together")]

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import click
 import msgspec
+from click.core import ParameterSource
 from msgspec.structs import replace
 
 import nokv
@@ -93,6 +94,10 @@ def doctor(
         raise click.UsageError("--deep reads the data of a stopped node: add --data-dir")
     if (replicas or collections) and data_dirs and not url and not topology:
         raise click.UsageError("--replicas and --collections ask running nodes: with --data-dir, add --url")
+
+    is_inherited = click.get_current_context().get_parameter_source("url") is ParameterSource.ENVIRONMENT
+    if data_dirs and is_inherited and not (replicas or collections):
+        url = ""
 
     cluster: ClusterFacts | None = None
     if url or topology or not data_dirs:

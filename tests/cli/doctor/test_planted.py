@@ -407,6 +407,12 @@ def test_a_copied_store_is_reported(data: Path, stopped: Path) -> None:
     assert "one directory is a copy" in complaint(report, "duplicate-store").text
 
 
+def test_the_check_of_a_directory_ignores_the_url_in_the_environment(data: Path, monkeypatch) -> None:
+    without_url = [line.check for line in doctor("--data-dir", str(data))[1].findings]
+    monkeypatch.setenv("NOKV_URL", "nokv://127.0.0.1:1")
+    assert [line.check for line in doctor("--data-dir", str(data))[1].findings] == without_url
+
+
 def test_a_damaged_value_is_found_when_all_records_are_read(data: Path) -> None:
     path = data / "worker-00" / "lmdb"
     with lmdb.open(str(path), max_dbs=8) as env, env.begin(write=True) as txn:
@@ -418,6 +424,7 @@ def test_a_damaged_value_is_found_when_all_records_are_read(data: Path) -> None:
     code, report = doctor("--data-dir", str(data), "--deep")
     assert code == 3
     assert "fails its checksum" in complaint(report, "records").text
+    assert [fix.split()[1] for fix in complaint(report, "records").fix] == ["backup", "scrub"]
     assert complaints(doctor("--data-dir", str(data))[1], "records") == [], "only --deep reads every record"
 
 

@@ -139,7 +139,7 @@ def test_more_workers_than_cpus_are_reported(pinned: LocalCluster) -> None:
 
 def test_a_reader_slot_of_an_ended_process_is_reported(pinned: LocalCluster) -> None:
     data = pinned.data_root / "node-1"
-    assert complaints(doctor("--data-dir", str(data))[1], "readers") == []
+    assert complaints(doctor("--data-dir", str(data), "--no-strict")[1], "readers") == []
     code = (
         "import lmdb, sys, time\n"
         f"env = lmdb.open({str(data / 'worker-00' / 'lmdb')!r}, max_dbs=8, readonly=True)\n"
@@ -151,7 +151,7 @@ def test_a_reader_slot_of_an_ended_process_is_reported(pinned: LocalCluster) -> 
     reader.kill()
     reader.wait()
     reader.stdout.close()
-    _code, report = doctor("--data-dir", str(data))
+    _code, report = doctor("--data-dir", str(data), "--no-strict")
     assert f"process {reader.pid}, which has ended" in complaint(report, "readers").text
     assert [line.level for line in report.findings if line.check == "data"] == ["unknown"], "the node runs"
     assert any(": store 1, " in line.text for line in report.findings if line.check == "data-dir")

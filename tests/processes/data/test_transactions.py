@@ -9,10 +9,8 @@ from functools import partial
 import pytest
 
 import nokv
-from nokv.client._async.transactions import locking_commit
 from nokv.client.connections.connection import Connection, Endpoint, Listener
 from nokv.client.connections.zmq_socket import ZmqConnection
-from nokv.proto.formats import NEWEST_FORMAT
 from nokv.proto.frame import Kind, split
 from nokv.proto.kv import PLAIN_KINDS
 from nokv.testing.cluster import LocalCluster
@@ -111,7 +109,7 @@ async def test_write_skew_is_prevented_by_locking_the_keys_read(cluster: LocalCl
 
         async def one(who: bytes) -> bool:
             try:
-                async with db.begin() as tx:
+                async with db.begin(isolation="snapshot") as tx:
                     return await leave(tx, who)
             except nokv.ConflictError, nokv.LockedError:
                 return False
@@ -146,6 +144,9 @@ import asyncio, os, signal, sys
 import nokv
 from nokv.client._async.transactions.background_commits import BackgroundCommits
 from nokv.commits.machine import CommitMachine
+from nokv.proto import coordination
+
+coordination.KEYS_MAX = 0  # the client drives the commit, as for a large transaction
 
 def die(*_):
     os.kill(os.getpid(), signal.SIGKILL)
@@ -246,24 +247,26 @@ class _LossyReceiver:
         self._listener.lost(reason, refused_key=refused_key)
 
 
-def make_client_send(kind: Kind, cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Choose the protocol. With the newest format, a conditional write decides, and its leader commits the rest."""
-    if kind is Kind.KV_CONDITIONAL_WRITE:
-        with nokv.Client(cluster.url, **TIMEOUTS) as db:
-            db.cluster.raise_data_format()
-    monkeypatch.setattr(
-        locking_commit, "SECONDARIES_FORMAT", 0 if kind is Kind.KV_CONDITIONAL_WRITE else NEWEST_FORMAT + 1
-    )
+def make_client_send(kind: Kind, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Choose the protocol by the limits of a commit's size. A leader coordinates a small commit. In a larger one, a
+    conditional write decides, and its leader commits the rest. In the largest, the client commits the rest."""
+    if kind is not Kind.KV_COORDINATED:
+        monkeypatch.setattr("nokv.proto.coordination.KEYS_MAX", 0)
+    if kind not in (Kind.KV_COORDINATED, Kind.KV_CONDITIONAL_WRITE):
+        monkeypatch.setattr("nokv.proto.kv.SECONDARIES_MAX", 0)
+
+
+DECIDING = [Kind.KV_ONE_PHASE, Kind.KV_CONDITIONAL_WRITE, Kind.KV_COORDINATED]
 
 
 @pytest.mark.pure_python
 @pytest.mark.parametrize("over", ["one region", "all regions"])
-@pytest.mark.parametrize("kind", [Kind.KV_ONE_PHASE, Kind.KV_PREWRITE, Kind.KV_COMMIT, Kind.KV_CONDITIONAL_WRITE])
+@pytest.mark.parametrize("kind", [*DECIDING, Kind.KV_PREWRITE, Kind.KV_COMMIT])
 async def test_a_commit_whose_reply_is_lost_takes_effect_once(
     cluster: LocalCluster, over: str, kind: Kind, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The client finds the commit in the record of the primary key."""
-    make_client_send(kind, cluster, monkeypatch)
+    make_client_send(kind, monkeypatch)
     keys = keys_in_all_regions(cluster, b"lost %d" % kind)
     if over == "one region":
         keys = [keys[0] + b"1", keys[0] + b"2"]
@@ -281,11 +284,11 @@ async def test_a_commit_whose_reply_is_lost_takes_effect_once(
 
 
 @pytest.mark.pure_python
-@pytest.mark.parametrize("kind", [Kind.KV_ONE_PHASE, Kind.KV_CONDITIONAL_WRITE])
+@pytest.mark.parametrize("kind", DECIDING)
 async def test_an_unknown_outcome_can_be_found_out_later(
     cluster: LocalCluster, kind: Kind, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    make_client_send(kind, cluster, monkeypatch)
+    make_client_send(kind, monkeypatch)
     keys = keys_in_all_regions(cluster, b"unknown %d" % kind)
     lossy = LossyConnections({kind}, 1000)
     async with nokv.AsyncClient(cluster.url, dial=lossy, **TIMEOUTS) as db:

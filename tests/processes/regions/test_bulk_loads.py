@@ -59,9 +59,9 @@ def test_an_import_and_a_restore_write_into_prepared_regions(tmp_path: Path) -> 
             file = io.BufferedReader(io.BytesIO(f"key,value\n{rows}".encode()))
             KeyImport(db, print, ("key", "value"), None, 0).run(file, Source())
         asyncio.run(copy(source.url, target.url, tmp_path))
-        for cluster in (source, target):
+        for cluster, count in ((source, 3), (target, 2)):  # an import splits only between its batches
             with nokv.Client(cluster.url, timeout=30) as db:
-                assert list(boundaries(db).values()) == [True, True]
+                assert list(boundaries(db).values()) == [True] * count
                 assert prepared(db) == {OperationKind.SPLIT, OperationKind.MOVE_WORKER}
                 assert list(db.scan()) == PAIRS
 

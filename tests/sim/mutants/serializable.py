@@ -56,7 +56,11 @@ def refresh_before_the_commit_timestamp() -> Patches:
     def patched(self: RefreshProgress, groups: Sequence[KeyGroup], start_ts: Ts, _ts: Ts) -> list[RegionRequest]:
         return refreshes(self, groups, start_ts, early[start_ts])
 
-    return [patch.object(LockingCommit, "_decide", hasty), patch.object(RefreshProgress, "requests", patched)]
+    return [
+        patch.object(LockingCommit, "_decide", hasty),
+        patch.object(RefreshProgress, "requests", patched),
+        patch("nokv.proto.coordination.KEYS_MAX", 0),  # clients drive all commits, because the bug is in their code
+    ]
 
 
 @mutant(faults="", workload="serial-ranges", anomaly=CYCLE, seed=1, seconds=3)

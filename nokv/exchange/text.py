@@ -100,11 +100,12 @@ def _chunks(file: BufferedReader, *, is_packed: bool) -> Iterator[bytes]:
         while more := stream.read1(CHUNK_BYTES):  # unlike `read`, `read1` returns the intact data before an error
             chunk += more
             if len(chunk) >= CHUNK_BYTES:
-                yield chunk.take_bytes()
+                yield bytes(chunk)
+                chunk.clear()
     except EOFError, gzip.BadGzipFile, zlib.error:
-        yield chunk.take_bytes()
+        yield bytes(chunk)
         raise
-    yield chunk.take_bytes()
+    yield bytes(chunk)
 
 
 def split_rows(texts: Iterator[str], cut: Cut, chars_max: int, line: int = 1) -> Iterator[tuple[int, str]]:

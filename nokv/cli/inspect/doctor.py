@@ -95,8 +95,8 @@ def doctor(
     if (replicas or collections) and data_dirs and not url and not topology:
         raise click.UsageError("--replicas and --collections ask running nodes: with --data-dir, add --url")
 
-    is_inherited = click.get_current_context().get_parameter_source("url") is ParameterSource.ENVIRONMENT
-    if data_dirs and is_inherited and not (replicas or collections):
+    url_is_from_env = click.get_current_context().get_parameter_source("url") is ParameterSource.ENVIRONMENT
+    if data_dirs and url_is_from_env and not (replicas or collections):
         url = ""
 
     cluster: ClusterFacts | None = None

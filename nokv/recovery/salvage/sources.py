@@ -47,7 +47,7 @@ class Salvage(NamedTuple):
     ts: Ts
     """A timestamp above all commits."""
     wall_ms: int
-    """The time of the nodes' clocks that belongs to `ts`."""
+    """The wall-clock time at which the oracle would issue `ts`."""
     control: ControlSurvey | None
     """None if no directory has a readable state of the control plane."""
     sources: Sequence[Source]

@@ -179,8 +179,8 @@ def test_pip_on_linux_downloads_the_client_for_other_systems(wheels: Path, tmp_p
     done = subprocess.run([*command, *options], capture_output=True, text=True, check=False, timeout=120)
     assert done.returncode == 0, done.stderr
     names = {path.name.partition("-")[0] for path in tmp_path.iterdir()}
-    of_rich = "markdown_it_py", "mdurl", "pygments"
-    assert names == {"nokv", *packages("win32"), *of_rich}
+    rich_dependencies = "markdown_it_py", "mdurl", "pygments"
+    assert names == {"nokv", *packages("win32"), *rich_dependencies}
 
 
 @pytest.mark.soak

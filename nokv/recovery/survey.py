@@ -4,6 +4,7 @@ machines exchange only their surveys.
 A survey reads all records once. It lists all locks, and the newest commits that may have keys in other regions.
 """
 
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from hashlib import sha256
@@ -19,7 +20,15 @@ from nokv.manifest.moves.rehoming import Part
 from nokv.mvcc.records import decode_commit, decode_lock
 from nokv.proto.frame import DECODE_ERRORS
 from nokv.proto.ids import GROUP_ZERO, ClusterId, LogIndex, StoreId, Term, Ts, WorkerId
-from nokv.proto.kv import WRITE_DECODERS, AtomicRequest, DeleteRangeRequest, OnePhaseRequest, PrewriteRequest
+from nokv.proto.kv import (
+    WRITE_DECODERS,
+    AtomicRequest,
+    DeleteRangeRequest,
+    OnePhaseRequest,
+    PrewriteRequest,
+    SequenceRequest,
+    WriteRequest,
+)
 from nokv.proto.raft import EntryType, decode_conf_change
 from nokv.proto.region import Region
 from nokv.proto.replication.command import ADMIN, COMMANDS, CONTROL, ORIGIN_BYTES, EntryError, commands_of
@@ -182,6 +191,9 @@ def survey_replayed(
     newest = [commits.scan(number, replica) for number, replica in enumerate(replayed)]
     listed = commits.by_replica()
     replicas = tuple(_describe(one, newest[at], tuple(listed.get(at, ()))) for at, one in enumerate(replayed))
+    for replica, described in zip(replayed, replicas, strict=True):
+        for start_ts, size in _sequence_sizes(replica, described.commits).items():
+            sizes.setdefault(start_ts, size)
     wanted = {commit.start_ts for replica in replicas for commit in replica.commits}
     control = _survey_control(store)
     return Survey(
@@ -250,25 +262,42 @@ def _end_of(log: RaftLog) -> Position:
     return log.term(log.last_index()), log.last_index()
 
 
+def _logged_requests(log: RaftLog) -> Iterator[WriteRequest]:
+    """The writes in the log of a region."""
+    for entry in entries_of(log):
+        origin = origin_of(entry)
+        if origin is None or origin.marker != COMMANDS:
+            continue
+        with suppress(EntryError, *DECODE_ERRORS):
+            for _commit_ts, frame in commands_of(entry.data):
+                if (decoder := WRITE_DECODERS.get(frame.kind)) is not None:
+                    yield decoder.decode(frame.body)
+
+
 def _logged_sizes(part: Part) -> Iterator[tuple[Ts, int]]:
     """Yield (start_ts, number of keys) for each request in a worker's logs that shows the size of its transaction."""
     for region_id in sorted(part.wal.groups):
-        for entry in entries_of(RaftLog(part.wal, region_id)):
-            origin = origin_of(entry)
-            if origin is None or origin.marker != COMMANDS:
-                continue
-            with suppress(EntryError, *DECODE_ERRORS):
-                for _commit_ts, frame in commands_of(entry.data):
-                    decoder = WRITE_DECODERS.get(frame.kind)
-                    match None if decoder is None else decoder.decode(frame.body):
-                        case PrewriteRequest() as request if request.txn_size:
-                            yield request.start_ts, request.txn_size
-                        # A request with min_commit_ts does not tell how many keys its transaction has, because other
-                        # regions may have prewritten further keys.
-                        case OnePhaseRequest() as request if not request.min_commit_ts:
-                            yield request.start_ts, len(request.mutations)
-                        case AtomicRequest() | DeleteRangeRequest() as request:
-                            yield request.start_ts, 1
+        for request in _logged_requests(RaftLog(part.wal, region_id)):
+            match request:
+                case PrewriteRequest() if request.txn_size:
+                    yield request.start_ts, request.txn_size
+                # A request with min_commit_ts does not tell how many keys its transaction has, because other regions
+                # may have prewritten further keys.
+                case OnePhaseRequest() if not request.min_commit_ts:
+                    yield request.start_ts, len(request.mutations)
+                case AtomicRequest() | DeleteRangeRequest():
+                    yield request.start_ts, 1
+
+
+def _sequence_sizes(replica: ReplayedReplica, commits: Sequence[Commit]) -> Counter[Ts]:
+    """The number of keys of each append or claim of a queue, by start timestamp.
+
+    The region chooses the keys of such a request. So they are counted in the replica, unless its range has changed.
+    """
+    version = replica.region.epoch.version
+    sequences = (request for request in _logged_requests(replica.log) if isinstance(request, SequenceRequest))
+    complete = {request.start_ts for request in sequences if request.epoch.version == version}
+    return Counter(commit.start_ts for commit in commits if commit.start_ts in complete)
 
 
 class _NewestCommits:

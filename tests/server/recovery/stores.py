@@ -27,7 +27,7 @@ from nokv.proto.ids import (
     WorkerId,
     ts_of,
 )
-from nokv.proto.kv import CommitRequest, Mutation, MutationOp, OnePhaseRequest, PrewriteRequest
+from nokv.proto.kv import CommitRequest, Mutation, MutationOp, OnePhaseRequest, PrewriteRequest, SequenceRequest
 from nokv.proto.raft import NO_PEER, Entry, HardState
 from nokv.proto.region import FIRST_EPOCH, Peer, Region
 from nokv.proto.replication import command
@@ -70,6 +70,12 @@ def put(of: Region, key: bytes, ts: Ts, *, has_secondaries: bool = False) -> byt
     return entry(
         of, Kind.KV_ONE_PHASE, OnePhaseRequest(of.epoch, mutations, ts, False, ts if has_secondaries else Ts(0)), ts
     )
+
+
+def append(of: Region, prefix: bytes, ts: Ts) -> bytes:
+    """Two new items of a queue, and their receipt."""
+    request = SequenceRequest(of.epoch, prefix + b"/receipt", ts, prefix + b"/items/", ((b"1", b""), (b"2", b"")))
+    return entry(of, Kind.KV_SEQUENCE, request, ts)
 
 
 def prewrite(of: Region, key: bytes, primary: bytes, ts: Ts, size: int) -> bytes:

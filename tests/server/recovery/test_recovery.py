@@ -21,7 +21,19 @@ from nokv.region.split import FIRST_TERM, split
 from nokv.runtime import fault_sites
 from nokv.storage.engine import ColumnFamily, StorageError
 from nokv.storage.keys import control_key
-from tests.server.recovery.stores import NOW_MS, Store, at, change, commit, plan_for, prewrite, put, recover, region
+from tests.server.recovery.stores import (
+    NOW_MS,
+    Store,
+    append,
+    at,
+    change,
+    commit,
+    plan_for,
+    prewrite,
+    put,
+    recover,
+    region,
+)
 
 LEFT, RIGHT = region(1, b"", b"m"), region(2, b"m", b"")
 BOTH = (LEFT, RIGHT)
@@ -158,6 +170,17 @@ def test_transactions_without_a_lock_are_reported_if_keys_are_or_may_be_missing(
     store.log(RIGHT, prewrite(RIGHT, b"x", b"c", at(30), 2), commit(RIGHT, b"x", at(30)))
     store.log(RIGHT, put(RIGHT, b"y", at(31), has_secondaries=True), put(RIGHT, b"z", at(32)))
     assert states(plan_for(store)) == [(TxnState.INCOMPLETE, b"x"), (TxnState.UNVERIFIED, b"y")]
+
+
+def test_an_append_to_a_queue_is_complete_if_its_region_has_kept_its_range() -> None:
+    store = Store(1, BOTH)
+    store.log(LEFT, append(LEFT, b"a", at(30)))
+    store.log(RIGHT, append(RIGHT, b"n", at(31)), change(RIGHT, Split((b"n/j",), 100)))
+
+    (reported,) = plan_for(store).transactions
+
+    assert (reported.state, reported.start_ts) == (TxnState.UNVERIFIED, at(31))
+    assert store.survey().sizes == {at(30): 3}
 
 
 def test_transactions_are_whole_in_a_replica_of_all_keys() -> None:

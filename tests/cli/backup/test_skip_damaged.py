@@ -153,6 +153,19 @@ def test_a_plain_backup_names_the_option(single: Written, tmp_path: Path, capsys
     assert run("backup", tmp_path / "backup", "--skip-damaged") == 2
 
 
+async def test_a_damaged_version_in_a_meta_page_is_reported_and_loses_no_key(
+    single: Written, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (node,) = single.copy(tmp_path)
+    (node / DATA).with_name(HEAD_FILE).unlink()
+    flip(node / DATA, 20)
+
+    assert run("backup", tmp_path / "backup", "--data-dir", node, "--skip-damaged") == 0
+
+    assert "meta page 0 is wrong" in "".join(capsys.readouterr())
+    assert await restored(tmp_path / "backup") == single.model
+
+
 @pytest.fixture
 def small(tmp_path: Path) -> Nodes:
     """A node with short values in its checkpoint. The test may write more, and must close it."""

@@ -17,9 +17,12 @@ from typing import Final
 from nokv.storage.engine import REJOIN_REMEDY, CorruptionError, StorageError
 
 MAGIC: Final = 0xBEEFC0DE
+VERSION: Final = 1
+"""The version in the meta pages of LMDB 0.9."""
 PAGE_BYTES_MAX: Final = 1 << 16
 ACCESS_REMEDY: Final = "run the command as the user who owns the data directory, or give the files back to that user"
-_METAS: Final = tuple(Layout(f"<{header_bytes}xI4x16xI44x48xQQ") for header_bytes in (16, 24))
+_METAS: Final = {VERSION: Layout("<16xII16xI44x48xQQ"), 3: Layout("<24xII16xI44x48xQQ")}
+"""The meta pages of LMDB 0.9 and 1.0, by their versions."""
 
 
 def check_file(data_file: Path, head: bytes = b"") -> int:
@@ -43,7 +46,7 @@ def check_file(data_file: Path, head: bytes = b"") -> int:
         return 0
     except OSError as error:
         raise StorageError(f"{data_file} cannot be read: {error.strerror}; {ACCESS_REMEDY}") from error
-    needed_bytes = max(_needed_bytes(head, meta) for meta in _METAS)
+    needed_bytes = max(_needed_bytes(head, version) for version in _METAS)
     if not file_bytes:
         raise CorruptionError(f"{data_file} is empty: its data are lost; {REJOIN_REMEDY}")
     if not needed_bytes:
@@ -54,15 +57,16 @@ def check_file(data_file: Path, head: bytes = b"") -> int:
     return needed_bytes
 
 
-def _needed_bytes(head: bytes, meta: Layout) -> int:
-    """The file size that the newer meta page requires, or 0 if `head` does not contain meta pages of this layout."""
+def _needed_bytes(head: bytes, version: int) -> int:
+    """The file size that the newer meta page requires, or 0 if `head` does not contain meta pages of this version."""
+    meta = _METAS[version]
     if len(head) < meta.size:
         return 0
-    magic, page_bytes, last_page, transaction = meta.unpack_from(head)
-    if magic != MAGIC or not 0 < page_bytes <= PAGE_BYTES_MAX or len(head) < page_bytes + meta.size:
+    *signature, page_bytes, last_page, transaction = meta.unpack_from(head)
+    if not 0 < page_bytes <= PAGE_BYTES_MAX or len(head) < page_bytes + meta.size:
         return 0
-    other_magic, _bytes, other_last_page, other_transaction = meta.unpack_from(head, page_bytes)
-    if other_magic != MAGIC:
+    *other_signature, _bytes, other_last_page, other_transaction = meta.unpack_from(head, page_bytes)
+    if not signature == other_signature == [MAGIC, version]:
         return 0
     last_used: int = other_last_page if other_transaction > transaction else last_page
     needed_bytes: int = (last_used + 1) * page_bytes

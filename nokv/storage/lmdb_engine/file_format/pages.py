@@ -24,7 +24,7 @@ from typing import Final, NamedTuple
 
 from nokv.storage.disk import raise_os_error
 from nokv.storage.engine import REJOIN_REMEDY, ColumnFamily, CorruptionError
-from nokv.storage.lmdb_engine.file_format.file_check import MAGIC
+from nokv.storage.lmdb_engine.file_format.file_check import MAGIC, VERSION
 from nokv.system import files
 from nokv.system.files import BLOCK_BYTES
 
@@ -143,7 +143,7 @@ class Pages:
 
     def has_known_layout(self) -> bool:
         """Whether the file has the format of LMDB 0.9. The other methods require this format."""
-        return META.unpack_from(self._read(0, BLOCK_BYTES))[:2] == (MAGIC, 1)
+        return META.unpack_from(self._read(0, BLOCK_BYTES))[:2] == (MAGIC, VERSION)
 
     def damage(self, finding: str) -> CorruptionError:
         """The error for a finding in this file."""

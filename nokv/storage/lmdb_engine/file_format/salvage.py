@@ -20,7 +20,7 @@ from typing import Final, NamedTuple
 from nokv.storage.engine import Block, ColumnFamily, CorruptionError, StorageError, first_block, without_remedy
 from nokv.storage.keys import ABOVE_ALL_KEYS
 from nokv.storage.lmdb_engine.file_format.checksums import unseal
-from nokv.storage.lmdb_engine.file_format.file_check import MAGIC
+from nokv.storage.lmdb_engine.file_format.file_check import MAGIC, VERSION
 from nokv.storage.lmdb_engine.file_format.head import head_to_restore
 from nokv.storage.lmdb_engine.file_format.pages import (
     DATA_FILE,
@@ -113,10 +113,10 @@ class SalvageReader:
         for number in range(META_PAGES):
             offset = number * page_bytes
             page = head[offset : offset + META.size] if head else _read_or_zeros(fd, offset, META.size)
-            magic, _version, free, main, last_page, transaction = META.unpack(page)
+            magic, version, free, main, last_page, transaction = META.unpack(page)
             if magic == MAGIC:
                 metas.append(_Meta(transaction, parse_tree(free), parse_tree(main), last_page))
-            else:
+            if (magic, version) != (MAGIC, VERSION):
                 self.findings.append(f"{self._path} is damaged: meta page {number} is wrong")
         metas.sort(reverse=True)
         return metas if is_newest_durable else metas[-1:]

@@ -247,8 +247,10 @@ def test_a_reader_opens_a_path_that_is_not_utf_8(tmp_path: Path) -> None:
         (lambda _whole: b"", "is empty"),
         (lambda _whole: b"another file\n" * 1000, "is not a database"),
         (lambda whole: bytes(len(whole)), "is not a database"),
+        (lambda whole: whole[:20] + b"\7" + whole[21:], "is not a database"),
+        (lambda whole: whole[: 4096 + 20] + b"\7" + whole[4096 + 21 :], "is not a database"),
     ],
-    ids=["cut", "one-page", "empty", "text", "zeros"],
+    ids=["cut", "one-page", "empty", "text", "zeros", "first-version", "second-version"],
 )
 def test_a_damaged_file_is_refused_before_it_is_mapped(
     tmp_path: Path, content: Callable[[bytes], bytes], cause: str

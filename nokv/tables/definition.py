@@ -177,7 +177,7 @@ class Definition(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=
 class StoredField(Struct, frozen=True, omit_defaults=True):
     """Describes a field of the primary key or of an index, so that programs can read it without the record type.
 
-    The description comes from the program that has created the table or the index.
+    The description comes from the program that has created the table or the index. Later releases add `defaults`.
     """
 
     types: tuple[str, ...] = ()

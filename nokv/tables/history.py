@@ -91,6 +91,8 @@ class History(Struct, frozen=True, omit_defaults=True):
     types: list[StoredType] = []
     """The record types of the releases, in the order of their first start."""
     migrations: dict[int, MigrationIdentity] = {}
+    planned: dict[int, MigrationIdentity] = {}
+    """The migrations of the last plan. The start of that release reads no record, and takes these results."""
     passed: list[str] = []
     """The fingerprints of the releases that have passed the check; see releases/release.py."""
     pinned: list[str] = []
@@ -110,6 +112,8 @@ class History(Struct, frozen=True, omit_defaults=True):
     """For each index, a hash of the code that computes its values in the release that has called `create` last."""
     functions: dict[str, dict[str, str]] = {}
     """For each index with a function, the hash of that function under each `inference.FunctionCode.label`."""
+    mixed: list[str] = []
+    """The indexes whose code has changed since the last `migrate`, so that their entries may be of two releases."""
     unenforced: list[str] = []
     """The unique indexes that wait for `migrate`, and without which a release has agreed to run."""
 
@@ -131,7 +135,8 @@ class History(Struct, frozen=True, omit_defaults=True):
             if to <= oldest:  # all records are converted, so the results can no longer be compared
                 migrations[to] = structs.replace(identity, results={})
         migrations.update(identities)
-        return structs.replace(self, migrations=dict(sorted(migrations.items())[-RELEASES_MAX:]))
+        planned = {to: one for to, one in self.planned.items() if to > oldest and one != migrations.get(to)}
+        return structs.replace(self, migrations=dict(sorted(migrations.items())[-RELEASES_MAX:]), planned=planned)
 
     def running(self, version: int) -> list[StoredType]:
         """The releases that may still use an existing table of this version."""

@@ -10,6 +10,8 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple
 
+from msgspec import structs
+
 from nokv.tables.cache import Prepared
 from nokv.tables.definition import DECODE_ERRORS, FORMATS, Annex, Definition, IndexDefinition, StoredField
 from nokv.tables.errors import TableError
@@ -26,6 +28,7 @@ class _IndexedField(NamedTuple):
     """A field of an index, as this program and as the annex describe it."""
 
     index_name: str
+    stored_name: str
     steps: list[str]
     own: StoredField
     stored: StoredField
@@ -124,6 +127,19 @@ class Indexers[R]:
             if any(field.own.defaults.get(level, value) != value for level, value in field.stored.defaults.items()):
                 yield field.index_name
 
+    def annex_with_own_defaults(self) -> Annex:
+        """The annex with the defaults that indexed fields have gained, for later programs that lack these fields."""
+        versions = self._schema.versions
+        oldest = self._definition.oldest
+        fields = self._annex.fields.copy()
+        for one in self._fields():
+            has_same_type = one.own.read_as and structs.replace(one.own, defaults=one.stored.defaults) == one.stored
+            is_migrated = not versions.are_declared(oldest) or versions.changes(oldest, ".".join(one.steps))
+            if has_same_type and not is_migrated:
+                stored = fields[one.stored_name]
+                fields[one.stored_name] = structs.replace(stored, defaults=one.own.defaults | stored.defaults)
+        return structs.replace(self._annex, fields=fields)
+
     def _fields(self) -> Iterator[_IndexedField]:
         schema = self._schema
         for name, index in self._definition.maintained.items():
@@ -133,7 +149,7 @@ class Indexers[R]:
                 own = schema.stored_field(field, each)
                 is_untyped = lacks(schema.record_type, field, each) or (own.read_as and not own.types)
                 own = stored if is_untyped else own.readable().without_kinds()
-                yield _IndexedField(name, stored_steps(field, each, own), own, stored)
+                yield _IndexedField(name, stored_name, stored_steps(field, each, own), own, stored)
 
     def _older(self, name: str) -> Indexer[R] | None:
         """The indexer that programs of the table's version use for the index `name`.

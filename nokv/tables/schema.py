@@ -228,8 +228,16 @@ class Schema[K, R]:
 
     def waits_for_migration(self, index: IndexDefinition, definition: Definition) -> bool:
         """Whether programs of the table's version might be unable to maintain a new index."""
-        is_older = definition.version < self.versions.newest
-        return is_older and (index.needs_function or not self._is_plain(index, definition))
+        if definition.version >= self.versions.newest:
+            return False
+        reuses_name = any(self.reuses_name(field, definition.version) for field in index.used_fields)
+        return index.needs_function or reuses_name or not self._is_plain(index, definition)
+
+    def reuses_name(self, field: str, version: int) -> bool:
+        """Whether a field is new, and has the name that another field of the record type has in `version`."""
+        versions = self.versions
+        other = versions.name_now(version, versions.name_in(version, field))
+        return other != field and other in self.records.stored_type.fields and not versions.changes(version, field)
 
     def _is_plain(self, index: IndexDefinition, definition: Definition) -> bool:
         """Whether the indexed fields can be read without the record type, and newer migrations keep their values."""

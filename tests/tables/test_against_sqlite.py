@@ -454,7 +454,7 @@ def roll_out_and_back(seed: int, changes: str | None = None) -> None:
         sql.execute("CREATE TABLE records (id PRIMARY KEY, state)")
         running = {one: one.started(db) for one in (Release(None), Release("1"))}
         for step in range(12):
-            conversion = (Random(seed) if changes else random).choice(list(CONVERSIONS))  # nothing guards an edit
+            conversion = (Random(seed) if changes else random).choice(list(CONVERSIONS))  # such an edit may pass
             new = [
                 Release(random.choice(STATES)),
                 *(Release("1", conversion, one, changes) for one in ("state", "renamed")),

@@ -21,7 +21,7 @@ from nokv.tables._async.batches import BatchJob, RecordJob, Steps, next_batch
 from nokv.tables._async.catalog import define_and_build
 from nokv.tables._async.check import FIRST_CHUNK, next_chunk_size
 from nokv.tables._async.drops import DROP_PAGES, drop
-from nokv.tables._async.trials import confirm, read_release, retire, try_release
+from nokv.tables._async.trials import confirm, confirm_mixed, read_release, retire, try_release
 from nokv.tables._async.walks import Walk
 from nokv.tables._async.writes import write
 from nokv.tables.definition import BuildPosition, Definition, primary_in
@@ -49,6 +49,7 @@ async def migrate[R](steps: Steps, schema: Schema[Any, R], on_progress: OnProgre
     await _Completion(schema, "", None).finish(steps)
     if trial.release.unfinished or trial.wrong_indexes():
         await confirm(steps.db, schema)
+    await confirm_mixed(steps.db, schema)
     await steps.run(retire, schema, of_all=False)
 
 

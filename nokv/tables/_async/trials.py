@@ -23,6 +23,7 @@ from nokv.tables.comparison import Findings
 from nokv.tables.definition import Definition
 from nokv.tables.errors import log, subject
 from nokv.tables.history import History
+from nokv.tables.indexers import Indexers
 from nokv.tables.inference import Inference
 from nokv.tables.releases.declaration import stored_or_new
 from nokv.tables.releases.dry_run import DryRun
@@ -76,8 +77,10 @@ async def try_release[R](
     return trial
 
 
-async def _collect[R](view: AsyncReadable, release: Release[R], tried: list[KeyRange], *, compares: bool) -> Trial[R]:
-    """Try the records in the ranges `tried`, and compare the indexes whose entries may differ."""
+async def _collect[R](
+    view: AsyncReadable, release: Release[R], tried: list[KeyRange], *, compares: bool, names: set[str] | None = None
+) -> Trial[R]:
+    """Try the records in the ranges `tried`, and compare the indexes whose entries may differ, or those in `names`."""
     schema = release.schema
     inference = Inference(schema.versions, release.definition, release.history)
     dry_run = DryRun(release, inference.add)
@@ -85,7 +88,7 @@ async def _collect[R](view: AsyncReadable, release: Release[R], tried: list[KeyR
         async for key, raw in Walk(view, schema.layout.record_place, keys, page=PAGE):
             dry_run.add(key[len(schema.layout.records) :], raw)
 
-    names = release.stale
+    names = names or release.stale
     if tried:
         names = release.doubtful & release.doubtful_by_type.union(indexer.name for indexer in dry_run.tried)
         # If the migrations have changed no field of an index, a difference comes from a validator or a default.
@@ -121,14 +124,21 @@ async def record[R](db: AsyncClient, trial: Trial[R], definition: Definition) ->
     layout = schema.layout
 
     async def store(tx: AsyncTxn) -> Definition:
-        found = await tx.get_many([layout.definition, layout.history])
+        found = await tx.get_many([layout.definition, layout.annex, layout.history])
         before = layout.usable(found.get(layout.definition))
         if (before.created_ts, before.version) != (definition.created_ts, definition.version):
             # The indexes or the version have changed since the trial. Store nothing, so that the next `create` repeats
             # the trial.
             return definition
-        history, after = trial.recorded(layout.decoded_history(found.get(layout.history)), before, tx.start_ts)
+        stored = layout.decoded_history(found.get(layout.history))
+        history, after = trial.recorded(stored, before, tx.start_ts)
         await tx.put(layout.history, history.encode())
+
+        annex = layout.decoded_annex(found.get(layout.annex))
+        is_first_start = stored.position(schema.records.stored_type) is None and not trial.is_partial
+        if is_first_start and (own := Indexers(schema, before, annex).annex_with_own_defaults()) != annex:
+            await tx.put(layout.annex, own.encode())
+            after = structs.replace(after, created_ts=tx.start_ts)
         if after != before:
             await tx.put(layout.definition, after.encode())
         return structs.replace(definition, created_ts=after.created_ts)
@@ -158,6 +168,28 @@ async def confirm[R](db: AsyncClient, schema: Schema[Any, R]) -> None:
     if errors := trial.wrong_indexes():
         raise errors[0]
     await record(db, trial, trial.release.definition)
+
+
+async def confirm_mixed[R](db: AsyncClient, schema: Schema[Any, R]) -> None:
+    """Compare the indexes into which an older release may have written other entries since the trial of this release.
+
+    Raises TableError for a wrong index.
+    """
+    layout = schema.layout
+    async with db.snapshot() as snapshot:
+        release = await read_release(snapshot, schema, set())
+        names = release.doubtful & schema.indexes.keys() & set(release.history.mixed)
+        if not names:
+            return
+        trial = await _collect(snapshot, release, [], compares=True, names=names)
+    if errors := trial.wrong_indexes():
+        raise errors[0]
+
+    async def store(tx: AsyncTxn) -> None:
+        history = layout.decoded_history(await tx.get(layout.history))
+        await tx.put(layout.history, structs.replace(history, mixed=sorted({*history.mixed} - names)).encode())
+
+    await db.attempts(isolation="serializable").run(store)
 
 
 async def retire[R](tx: AsyncTxn, schema: Schema[Any, R], *, of_all: bool) -> None:

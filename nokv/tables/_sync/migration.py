@@ -24,7 +24,7 @@ from nokv.tables._sync.batches import BatchJob, RecordJob, Steps, next_batch
 from nokv.tables._sync.catalog import define_and_build
 from nokv.tables._sync.check import FIRST_CHUNK, next_chunk_size
 from nokv.tables._sync.drops import DROP_PAGES, drop
-from nokv.tables._sync.trials import confirm, read_release, retire, try_release
+from nokv.tables._sync.trials import confirm, confirm_mixed, read_release, retire, try_release
 from nokv.tables._sync.walks import Walk
 from nokv.tables._sync.writes import write
 from nokv.tables.definition import BuildPosition, Definition, primary_in
@@ -52,6 +52,7 @@ def migrate[R](steps: Steps, schema: Schema[Any, R], on_progress: OnProgress) ->
     _Completion(schema, "", None).finish(steps)
     if trial.release.unfinished or trial.wrong_indexes():
         confirm(steps.db, schema)
+    confirm_mixed(steps.db, schema)
     steps.run(retire, schema, of_all=False)
 
 

@@ -26,6 +26,7 @@ from nokv.tables.comparison import Findings
 from nokv.tables.definition import Definition
 from nokv.tables.errors import log, subject
 from nokv.tables.history import History
+from nokv.tables.indexers import Indexers
 from nokv.tables.inference import Inference
 from nokv.tables.releases.declaration import stored_or_new
 from nokv.tables.releases.dry_run import DryRun
@@ -79,8 +80,10 @@ def try_release[R](
     return trial
 
 
-def _collect[R](view: Readable, release: Release[R], tried: list[KeyRange], *, compares: bool) -> Trial[R]:
-    """Try the records in the ranges `tried`, and compare the indexes whose entries may differ."""
+def _collect[R](
+    view: Readable, release: Release[R], tried: list[KeyRange], *, compares: bool, names: set[str] | None = None
+) -> Trial[R]:
+    """Try the records in the ranges `tried`, and compare the indexes whose entries may differ, or those in `names`."""
     schema = release.schema
     inference = Inference(schema.versions, release.definition, release.history)
     dry_run = DryRun(release, inference.add)
@@ -88,7 +91,7 @@ def _collect[R](view: Readable, release: Release[R], tried: list[KeyRange], *, c
         for key, raw in Walk(view, schema.layout.record_place, keys, page=PAGE):
             dry_run.add(key[len(schema.layout.records) :], raw)
 
-    names = release.stale
+    names = names or release.stale
     if tried:
         names = release.doubtful & release.doubtful_by_type.union(indexer.name for indexer in dry_run.tried)
         # If the migrations have changed no field of an index, a difference comes from a validator or a default.
@@ -124,14 +127,21 @@ def record[R](db: Client, trial: Trial[R], definition: Definition) -> Definition
     layout = schema.layout
 
     def store(tx: Txn) -> Definition:
-        found = tx.get_many([layout.definition, layout.history])
+        found = tx.get_many([layout.definition, layout.annex, layout.history])
         before = layout.usable(found.get(layout.definition))
         if (before.created_ts, before.version) != (definition.created_ts, definition.version):
             # The indexes or the version have changed since the trial. Store nothing, so that the next `create` repeats
             # the trial.
             return definition
-        history, after = trial.recorded(layout.decoded_history(found.get(layout.history)), before, tx.start_ts)
+        stored = layout.decoded_history(found.get(layout.history))
+        history, after = trial.recorded(stored, before, tx.start_ts)
         tx.put(layout.history, history.encode())
+
+        annex = layout.decoded_annex(found.get(layout.annex))
+        is_first_start = stored.position(schema.records.stored_type) is None and not trial.is_partial
+        if is_first_start and (own := Indexers(schema, before, annex).annex_with_own_defaults()) != annex:
+            tx.put(layout.annex, own.encode())
+            after = structs.replace(after, created_ts=tx.start_ts)
         if after != before:
             tx.put(layout.definition, after.encode())
         return structs.replace(definition, created_ts=after.created_ts)
@@ -161,6 +171,28 @@ def confirm[R](db: Client, schema: Schema[Any, R]) -> None:
     if errors := trial.wrong_indexes():
         raise errors[0]
     record(db, trial, trial.release.definition)
+
+
+def confirm_mixed[R](db: Client, schema: Schema[Any, R]) -> None:
+    """Compare the indexes into which an older release may have written other entries since the trial of this release.
+
+    Raises TableError for a wrong index.
+    """
+    layout = schema.layout
+    with db.snapshot() as snapshot:
+        release = read_release(snapshot, schema, set())
+        names = release.doubtful & schema.indexes.keys() & set(release.history.mixed)
+        if not names:
+            return
+        trial = _collect(snapshot, release, [], compares=True, names=names)
+    if errors := trial.wrong_indexes():
+        raise errors[0]
+
+    def store(tx: Txn) -> None:
+        history = layout.decoded_history(tx.get(layout.history))
+        tx.put(layout.history, structs.replace(history, mixed=sorted({*history.mixed} - names)).encode())
+
+    db.attempts(isolation="serializable").run(store)
 
 
 def retire[R](tx: Txn, schema: Schema[Any, R], *, of_all: bool) -> None:

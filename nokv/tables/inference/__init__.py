@@ -11,8 +11,8 @@ rule that NoKV does not inspect a user's functions. It calls them only with stor
 - `may_vary` (releases/old_values.py) finds a `default_factory` that gives an old record no lasting value.
 - `may_change` (records/field_types.py) decides whether a field can be indexed without running the validators. In doubt
   it cannot, and a program whose record type lacks the field cannot write.
-- `Inferred.edited` (releases/trial.py) refuses a release that has edited a migration without `changes` whose records
-  exist. The table would mix the results of both.
+- `Inferred.edited` (releases/trial.py) refuses a release that has edited a migration whose records exist. The table
+  would mix the results of both. An edit of a migration with `changes` counts only if it changes a result.
 - `check_repeatable` (records/codec.py) makes a read fail if a migration gives other values each time, such as a random
   id.
 
@@ -89,7 +89,8 @@ class Inferred(NamedTuple):
 def code_digest(versions: Versions, record: Description) -> str:
     """A hash of the migrations, and of the validators of the record type."""
     logic = list(map(_logic, versions.migrations.values()))
-    return digest(_codes(versions), logic, [one.lines for one in _validator_summaries(record)])
+    codes = {to: _code(one) for to, one in versions.migrations.items() if one.changes is None}
+    return digest(codes, logic, [one.lines for one in _validator_summaries(record)])
 
 
 def index_code(record: Description, functions: Sequence[object], fields: Set[str] | None) -> IndexCode:
@@ -124,16 +125,17 @@ def check_repeatable(versions: Versions, raw: bytes, body: bytes) -> None:
 
 
 class Inference:
-    """Observes the migrations without `changes` while they convert the stored records."""
+    """Observes the migrations while they convert the stored records."""
 
     def __init__(self, versions: Versions, definition: Definition, history: History) -> None:
         self._versions = versions
         self._own = {
-            to: MigrationIdentity(code, logic=_logic(versions.migrations[to]))
-            for to, code in _codes(versions).items()
+            to: MigrationIdentity(_code(migration), logic=_logic(migration))
+            for to, migration in versions.migrations.items()
             if _is_guarded(to, versions, definition, history)
         }
         self._stored = history.migrations
+        self._planned = history.planned
         self._former = {to: one for to, one in history.migrations.items() if one.code != self._own.get(to, one).code}
         self._highest_key = dict.fromkeys(self._own, "g")
         """For each migration, the highest digest that a record may have to join the sample of results. Digests are
@@ -142,7 +144,9 @@ class Inference:
         self._edited: Final = {
             to
             for to, former in self._former.items()
-            if former.logic.startswith(COMPILER) and former.logic != self._own[to].logic
+            if versions.migrations[to].changes is None
+            and former.logic.startswith(COMPILER)
+            and former.logic != self._own[to].logic
         }
 
     def add(self, to: int, body: bytes, converted: bytes) -> None:
@@ -173,7 +177,10 @@ class Inference:
         identities = {}
         for to, own in self._own.items():
             stored = self._stored.get(to)
-            if own.results or stored is None or stored.logic != own.logic:
+            planned = self._planned.get(to)
+            if not own.results and planned is not None and planned.code == own.code:
+                identities[to] = planned
+            elif own.results or stored is None or stored.logic != own.logic:
                 identities[to] = structs.replace(own, results=dict(sorted(own.results.items())[:RESULTS_MAX]))
         return Inferred(paths, self._edited, identities)
 
@@ -200,11 +207,10 @@ def _validator_summaries(record: Description, fields: Set[str] | None = None) ->
     return [*found, in_annotations] if in_annotations.lines else found
 
 
-def _codes(versions: Versions) -> dict[int, str]:
-    """A hash of the code and the variables of each upgrade without `changes`."""
-    undeclared = {to: one for to, one in versions.migrations.items() if one.changes is None}
-    summaries = {to: summary([one.upgrade]) for to, one in undeclared.items()}
-    return {to: digest(one.lines if one.is_complete else _logic(undeclared[to])) for to, one in summaries.items()}
+def _code(migration: Migration) -> str:
+    """A hash of the code and the variables of an upgrade."""
+    lines, is_complete = summary([migration.upgrade])
+    return digest(lines if is_complete else _logic(migration))
 
 
 def _logic(migration: Migration) -> str:

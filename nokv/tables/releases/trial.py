@@ -5,6 +5,7 @@ The package documentation has the table of refusals, failures and obstacles.
 
 from collections.abc import Iterator
 from dataclasses import dataclass
+from fnmatch import fnmatchcase
 from typing import Final
 
 from msgspec import structs
@@ -14,6 +15,8 @@ from nokv.tables.definition import Definition
 from nokv.tables.errors import RecordError, TableError, log, subject
 from nokv.tables.history import RELEASES_MAX, History, StoredType
 from nokv.tables.inference import Inferred
+from nokv.tables.records.field_types import lacks
+from nokv.tables.records.versions import overlaps
 from nokv.tables.releases import compatibility
 from nokv.tables.releases.compatibility import IndexChange, Severity
 from nokv.tables.releases.dry_run import DryRun
@@ -98,6 +101,7 @@ class Trial[R]:
         if self._refusals() or self.is_partial or self.release.unfinished:
             return history
         is_clean = not self.dry_run.failed and not any(self._by_records())
+        history = structs.replace(history, planned=self.inferred.identities)
         return _with_pass(history, self.release.plan_fingerprint(is_clean=is_clean))
 
     def recorded(self, history: History, definition: Definition, now_ts: int) -> tuple[History, Definition]:
@@ -129,12 +133,16 @@ class Trial[R]:
         release = self.release
         codes = {name: one for name, one in history.index_codes.items() if name in definition.maintained}
         functions = {name: one for name, one in history.functions.items() if name in definition.maintained}
+        mixed = definition.maintained.keys() & history.mixed
         for name in sorted((release.schema.indexes.keys() & definition.maintained.keys()) - release.unfinished):
-            codes[name] = release.schema.index_codes[name].digest
+            code = release.schema.index_codes[name].digest
+            if name in release.doubtful and codes.get(name, code) != code:
+                mixed.add(name)
+            codes[name] = code
             if own := release.schema.function_codes.get(name):
                 known = functions.get(name, {})
                 functions[name] = dict(list((known | {own.label: own.digest}).items())[-RELEASES_MAX:])
-        return structs.replace(history, index_codes=codes, functions=functions)
+        return structs.replace(history, index_codes=codes, functions=functions, mixed=sorted(mixed))
 
     @property
     def _table(self) -> str:
@@ -164,18 +172,32 @@ class Trial[R]:
         fails_for_all = dry_run.older and dry_run.unknown is None
         if self.release.is_newer and fails_for_all:
             errors += [error for error in dry_run.failures.values() if isinstance(error, RecordError)][:1]
-        if self.release.is_newer and dry_run.unknown:
-            names = ", ".join(sorted(dry_run.unknown))
+        if self.release.is_newer and (names := ", ".join(self._abandoned_fields())):
             text = f"has stored fields that the record type lacks after the migrations ({names}): rename or remove them"
             errors.append(TableError(f"{text} in a migration, by their stored names", table=self._table))
         for to in sorted(self.inferred.edited):
             if to <= dry_run.highest:
-                text = (
-                    f"has run a migration to version {to} with other code or variables: restore it, and add a new "
-                    "version. If the edit keeps its results, declare its `changes`"
-                )
+                remedy = "restore it, and add a new version"
+                if self.release.schema.versions.steps[to].changes is None:
+                    remedy += ". If the edit keeps its results, declare its `changes`"
+                text = f"has run a migration to version {to} with other code or variables: {remedy}"
                 errors.append(TableError(text, table=self._table, code="version"))
         return errors
+
+    def _abandoned_fields(self) -> list[str]:
+        """The fields that all converted records have and the record type lacks, as after a mistyped `Rename`.
+
+        A field does not count if the previous release had already removed it, and no migration writes it.
+        """
+        versions = self.release.schema.versions
+        unknown = sorted(self.dry_run.unknown or ())
+        older = [one for one in self.release.history.types if one.version < versions.newest]
+        if not older or not older[-1].fields:
+            return unknown
+
+        previous = [versions.name_now(older[-1].version, path) for path in older[-1].fields]
+        written = [versions.name_now(to, path) or "*" for to, paths in self.dry_run.paths.items() for path in paths]
+        return [path for path in unknown if overlaps(path, written) or any(fnmatchcase(path, one) for one in previous)]
 
     def _refusals(self) -> list[NokvError]:
         return [
@@ -191,7 +213,26 @@ class Trial[R]:
         found = {}
         for error in self.release.write_errors:
             found[f"this release cannot write, because {error}"] = Severity.RISK
-        return found | (self._by_rules() if by_rules else {}) | dict.fromkeys(self._by_records(), Severity.STOPS)
+        if by_rules:
+            found |= dict.fromkeys(self._failing_writes(), Severity.WARNING) | self._by_rules()
+        return found | dict.fromkeys(self._by_records(), Severity.STOPS)
+
+    def _failing_writes(self) -> Iterator[str]:
+        """The reasons why this release can store only some of its new records."""
+        schema = self.release.schema
+        definition = self.release.definition
+        if schema.versions.is_reversible(definition.version):
+            for path in schema.records.stored_type.fields:
+                if schema.reuses_name(path, definition.version):
+                    yield f"writes fail until migrate(), because the new field {path!r} has the name of a renamed field"
+
+        for name, stored in definition.maintained.items():
+            index = schema.in_own_names(stored, definition)
+            if not index.unique or index.needs_function or index.where:
+                continue
+            may_repeat = any(None in self.release.annex.field(field).defaults.values() for field in stored.fields)
+            if not may_repeat and all(lacks(schema.record_type, field, index.each) for field in index.fields):
+                yield f"inserts fail, because this release lacks the fields of the unique index {name!r}: drop it first"
 
     def _by_records(self) -> Iterator[str]:
         if error := self.dry_run.failed_downgrade:

@@ -471,8 +471,8 @@ def _take_lock(path: Path, give_up_s: float) -> int:
             if held:
                 raise DataDirLockedError(path, int(holder) if holder.strip().isdigit() else 0) from None
             raise
-    os.ftruncate(handle, 0)
-    os.pwrite(handle, b"%d\n" % os.getpid(), 0)
+    # Truncating first would free the file's block, which a full disk may not give back.
+    os.ftruncate(handle, os.pwrite(handle, b"%d\n" % os.getpid(), 0))
     return handle
 
 

@@ -1,5 +1,6 @@
 """A data directory is either refused without a change, or locked and stamped for one owner."""
 
+import errno
 import os
 import shutil
 import subprocess
@@ -210,6 +211,24 @@ def test_opening_waits_for_a_short_time_until_the_lock_is_free(tmp_path: Path) -
     ending.start()
     DataDir.open(tmp_path, wait_s=20).close()
     ending.join()
+
+
+def test_the_lock_file_keeps_its_block_for_a_start_on_a_full_disk(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    DataDir.open(tmp_path).close()
+    (tmp_path / datadir.LOCK_FILE).write_text("123456789012\n")
+    pwrite = os.pwrite
+
+    def on_full_disk(fd: int, data: bytes, offset: int) -> int:
+        if not os.fstat(fd).st_size:
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        return pwrite(fd, data, offset)
+
+    monkeypatch.setattr(os, "pwrite", on_full_disk)
+    DataDir.open(tmp_path).close()
+
+    assert (tmp_path / datadir.LOCK_FILE).read_text() == f"{os.getpid()}\n"
 
 
 def test_the_lock_excludes_other_processes_until_its_owner_ends(tmp_path: Path) -> None:

@@ -16,6 +16,7 @@ import sys
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from statistics import median
 from typing import Any, Final
 
@@ -79,7 +80,8 @@ def one_round(migration: nokv.Migration, records: int) -> dict[str, float]:
             return (time.process_time() + sum(map(cpu_seconds, pids)) - before_s) * 1e6 / records
 
         old.create()
-        calls = {"put_many": put_all, "scan": old.scan().all, "plan": new.plan, "create": new.create}
+        create = partial(new.create, require_unique=False)  # the form `indexed` changes the field of a unique index
+        calls = {"put_many": put_all, "scan": old.scan().all, "plan": new.plan, "create": create}
         costs = {name: cost_us(call) for name, call in (calls | {"migrate": new.migrate}).items()}
         assert new.check().ok
         return costs

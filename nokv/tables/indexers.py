@@ -127,7 +127,7 @@ class Indexers[R]:
             if any(field.own.defaults.get(level, value) != value for level, value in field.stored.defaults.items()):
                 yield field.index_name
 
-    def annex_with_own_defaults(self) -> Annex:
+    def annex_with_new_defaults(self) -> Annex:
         """The annex with the defaults that indexed fields have gained, for later programs that lack these fields."""
         versions = self._schema.versions
         oldest = self._definition.oldest

@@ -136,7 +136,7 @@ async def record[R](db: AsyncClient, trial: Trial[R], definition: Definition) ->
 
         annex = layout.decoded_annex(found.get(layout.annex))
         is_first_start = stored.position(schema.records.stored_type) is None and not trial.is_partial
-        if is_first_start and (own := Indexers(schema, before, annex).annex_with_own_defaults()) != annex:
+        if is_first_start and (own := Indexers(schema, before, annex).annex_with_new_defaults()) != annex:
             await tx.put(layout.annex, own.encode())
             after = structs.replace(after, created_ts=tx.start_ts)
         if after != before:

@@ -139,7 +139,7 @@ def record[R](db: Client, trial: Trial[R], definition: Definition) -> Definition
 
         annex = layout.decoded_annex(found.get(layout.annex))
         is_first_start = stored.position(schema.records.stored_type) is None and not trial.is_partial
-        if is_first_start and (own := Indexers(schema, before, annex).annex_with_own_defaults()) != annex:
+        if is_first_start and (own := Indexers(schema, before, annex).annex_with_new_defaults()) != annex:
             tx.put(layout.annex, own.encode())
             after = structs.replace(after, created_ts=tx.start_ts)
         if after != before:

@@ -172,7 +172,7 @@ class Trial[R]:
         fails_for_all = dry_run.older and dry_run.unknown is None
         if self.release.is_newer and fails_for_all:
             errors += [error for error in dry_run.failures.values() if isinstance(error, RecordError)][:1]
-        if self.release.is_newer and (names := ", ".join(self._abandoned_fields())):
+        if self.release.is_newer and (names := ", ".join(self._unconverted_fields())):
             text = f"has stored fields that the record type lacks after the migrations ({names}): rename or remove them"
             errors.append(TableError(f"{text} in a migration, by their stored names", table=self._table))
         for to in sorted(self.inferred.edited):
@@ -184,7 +184,7 @@ class Trial[R]:
                 errors.append(TableError(text, table=self._table, code="version"))
         return errors
 
-    def _abandoned_fields(self) -> list[str]:
+    def _unconverted_fields(self) -> list[str]:
         """The fields that all converted records have and the record type lacks, as after a mistyped `Rename`.
 
         A field does not count if the previous release had already removed it, and no migration writes it.

@@ -153,12 +153,11 @@ class Inference:
         """Note that the migration to version `to` has turned the stored record `body` into `converted`."""
         if (own := self._own.get(to)) is None:
             return
-        form = self._versions.format
         former = self._former[to].results if to in self._former else {}
         if (key := digest(body)) > self._highest_key[to] and key not in former:
             return
-        before, after = (len(_TIME.findall(ascii(form.decode(one)))) for one in (body, converted))
-        if after > before or converted != self._versions.step(to, body):
+        times = self._count_times(converted)
+        if (times and times > self._count_times(body)) or converted != self._versions.step(to, body):
             return
         result = own.results[key] = self._hash(converted)
         if former.get(key, result) != result:
@@ -183,6 +182,9 @@ class Inference:
             elif own.results or stored is None or stored.logic != own.logic:
                 identities[to] = structs.replace(own, results=dict(sorted(own.results.items())[:RESULTS_MAX]))
         return Inferred(paths, self._edited, identities)
+
+    def _count_times(self, body: bytes) -> int:
+        return len(_TIME.findall(ascii(self._versions.format.decode(body))))
 
     def _hash(self, body: bytes) -> str:
         return digest(canonical(self._versions.format.decode(body)))

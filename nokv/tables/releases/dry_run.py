@@ -77,10 +77,12 @@ class DryRun[R]:
             is_older = self._versions.oldest <= version < self._versions.newest
             changed = set[str]()
             if is_older:
-                record = self._converted(primary, version, body, changed)
+                record, is_complete = self._converted(primary, version, body, changed)
             else:
                 record = schema.records.decoded(primary, raw)
-            self.changed_value = self.changed_value or self._old_values.error(record, version, changed)
+                is_complete = False
+            if self.changed_value is None:
+                self.changed_value = self._old_values.error(record, version, changed, is_complete=is_complete)
             again = schema.records.decoded(primary, raw) if self._may_vary else record
             for indexer in self.tried:
                 entries = indexer.entries(record)
@@ -93,8 +95,11 @@ class DryRun[R]:
             if len(self.failures) < DIFFERENCES_MAX:
                 self.failures[shown(primary)] = error
 
-    def _converted(self, primary: bytes, version: int, stored: bytes, changed: set[str]) -> Record[R]:
-        """Convert an older record, add the fields that differ to `changed`, and try to write it. Raises BAD_RECORD."""
+    def _converted(self, primary: bytes, version: int, stored: bytes, changed: set[str]) -> tuple[Record[R], bool]:
+        """Convert an older record, add the fields that differ to `changed`, and try to write it. Raises BAD_RECORD.
+
+        Also returns whether the record type encodes the converted record to the same bytes.
+        """
         schema = self._schema
         versions = self._versions
         body = stored
@@ -102,9 +107,14 @@ class DryRun[R]:
             for to in range(version + 1, versions.newest + 1):
                 body, document = self._upgraded(primary, to, body, changed)
             record = Record(primary, header_of(versions.newest) + body, call_program(schema.codec.decode, body))
-            is_plain = self._is_plainly_written(record, document)
-            # Convert again to see whether the result is repeatable. This is unnecessary if `_is_plainly_written` has
-            # already downgraded the record and upgraded it to the same result.
+            written = self._written(record)
+            is_complete = written == body
+            # A plain record needs no `_try_writes` (ops/bench/table_changes.py).
+            is_plain = is_complete or not (
+                written is None or may_lose_fields(document, versions.format.decode(written))
+            )
+            # Convert again to see whether the result is repeatable. This is unnecessary if `_written` has already
+            # downgraded the record and upgraded it to the same result.
             if not (is_plain and self._is_reversible):
                 self._convert_again(primary, header_of(version) + stored, body)
         except CodecError as error:
@@ -114,7 +124,7 @@ class DryRun[R]:
             self.unknown = unknown if self.unknown is None else self.unknown & unknown
         if not is_plain:
             self._try_writes(record)
-        return record
+        return record, is_complete
 
     def _convert_again(self, primary: bytes, raw: bytes, body: bytes) -> None:
         if body == self._versions.upgraded(raw):
@@ -163,16 +173,16 @@ class DryRun[R]:
                     self.tried[indexer] = None
                     self._may_vary.append(indexer)
 
-    def _is_plainly_written(self, record: Record[R], document: object) -> bool:
-        """Whether a quick test shows that the record needs no `_try_writes` (ops/bench/table_changes.py)."""
+    def _written(self, record: Record[R]) -> bytes | None:
+        """The record as its type encodes it, or None if it cannot be stored under its key before `migrate`."""
         schema = self._schema
         try:
             body = schema.codec.encode(record.typed)
             self._versions.stored(body, self._definition.version, schema.records.decode)
             has_key = schema.key.encode(schema.records.key_of(record.typed)) == record.primary
         except (*BAD_RECORD, TypeError):
-            return False
-        return has_key and not may_lose_fields(document, self._versions.format.decode(body))
+            return None
+        return body if has_key else None
 
     def _try_writes(self, record: Record[R]) -> None:
         """Try what `migrate` does with a record, and a write of the record before `migrate`. Raises BAD_RECORD."""

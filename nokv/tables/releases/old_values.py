@@ -53,9 +53,13 @@ class OldValues[R]:
             and not schema.versions.changes(one.version, path)
         }
 
-    def error(self, record: Record[R], version: int, migrated: Set[str]) -> TableError | None:
-        """The refusal for a record of a stored version, in which migrations have changed the fields `migrated`."""
-        if self._is_new:
+    def error(self, record: Record[R], version: int, migrated: Set[str], *, is_complete: bool) -> TableError | None:
+        """The refusal for a record of a stored version, in which migrations have changed the fields `migrated`.
+
+        With `is_complete`, the caller knows that the record type encodes the record to the same bytes again. Such a
+        record can only lack a default that the type omits. This saves a quarter of a plan (ops/bench/table_changes.py).
+        """
+        if self._is_new and (self._changed or self._varying or not is_complete):
             with suppress(*DECODE_ERRORS, TypeError):  # a record that cannot be encoded raises errors of its own
                 for path, fault in self._faults(record.raw, version, migrated):
                     text = f"would give the field {path!r} of the record {shown(record.primary)!r:.80} another value"

@@ -1,10 +1,12 @@
 """A release follows earlier releases that have removed fields, changed code, or were rolled back."""
 
 from dataclasses import dataclass, field, make_dataclass
+from unittest.mock import patch
 
 import pytest
 
 import nokv
+from nokv.tables._sync import check
 from tests.tables.support import assert_correct
 
 pytestmark = pytest.mark.parametrize("db", ["one region"], indirect=True)
@@ -144,3 +146,16 @@ def test_migrate_names_a_record_that_the_old_release_has_indexed_without_a_new_v
     new.migrate()
 
     assert new.find("email", "bob").all() == [Lowered(1, "bob")]
+
+
+def test_a_user_of_some_partitions_leaves_the_comparison_beside_a_new_validator_to_others(db):
+    plain = record(email=...)
+    old = started(db, plain, email=nokv.Index("email"))
+    new = started(db, Lowered, email=nokv.Index("email"))
+    old.put(plain(1, "Bob"))
+
+    with patch.object(check, "Walk", side_effect=nokv.PermissionDeniedError("refused")):
+        new.migrate()
+
+    with pytest.raises(nokv.TableError, match="disagrees with this program about the record 1"):
+        new.migrate()

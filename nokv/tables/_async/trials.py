@@ -181,7 +181,10 @@ async def confirm_mixed[R](db: AsyncClient, schema: Schema[Any, R]) -> None:
         names = release.doubtful & schema.indexes.keys() & set(release.history.mixed)
         if not names:
             return
-        trial = await _collect(snapshot, release, [], compares=True, names=names)
+        try:
+            trial = await _collect(snapshot, release, [], compares=True, names=names)
+        except PermissionDeniedError:
+            return  # the indexes stay in `History.mixed`, for a user who may read all partitions
     if errors := trial.wrong_indexes():
         raise errors[0]
 

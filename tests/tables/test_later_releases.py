@@ -62,6 +62,18 @@ def test_a_migration_with_other_results_is_refused_if_records_of_its_version_exi
     assert [one.price for one in started(db, Priced, TENFOLD).scan()] == [10, 20]
 
 
+def test_a_migration_with_changes_is_refused_if_a_variable_changes_its_results(db):
+    def scaled(factor):
+        return nokv.Migration(lambda row: row | {"price": row["price"] * factor}, changes=["price"])
+
+    started(db, Priced).put_many([Priced(1, "one", 1), Priced(2, "two", 2)])
+    started(db, Priced, scaled(10)).update(2, lambda one: one)
+
+    with pytest.raises(nokv.TableError, match="has run a migration to version 2"):
+        started(db, Priced, scaled(100))
+    assert [one.price for one in started(db, Priced, scaled(10)).scan()] == [10, 20]
+
+
 def test_a_migration_with_changes_may_be_edited_if_it_keeps_its_results(db):
     with_a_record_of_each_version(db, has_plan=False)
 

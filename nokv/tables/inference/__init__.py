@@ -87,9 +87,9 @@ class Inferred(NamedTuple):
 
 
 def code_digest(versions: Versions, record: Description) -> str:
-    """A hash of the migrations, and of the validators of the record type."""
+    """A hash of the migrations with their variables, and of the validators of the record type."""
     logic = list(map(_logic, versions.migrations.values()))
-    codes = {to: _code(one) for to, one in versions.migrations.items() if one.changes is None}
+    codes = {to: _code(one) for to, one in versions.migrations.items()}
     return digest(codes, logic, [one.lines for one in _validator_summaries(record)])
 
 

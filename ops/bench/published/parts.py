@@ -57,7 +57,7 @@ PROVEN_DISK_BYTES: Final = 500
 """The disk space that the proven size needs for each record, for two nodes, their logs and a backup."""
 SINGLE_ROUND: Final = {"proven-size"}
 """The parts that take too long for several rounds."""
-UNRECORDED: Final[dict[str, set[str]]] = {"0.10": {"django"}}
+UNRECORDED: Final[dict[str, set[str]]] = {}
 """By release, the parts that were added after its run. Their blocks keep their text until the next release's run."""
 WITH_ROOT: Final = {"workers", "schedulers", "replicated", "busy-regions", "changing-nodes"}
 """The parts that limit workers by control groups."""

@@ -95,7 +95,7 @@ def value_lease_counted_from_the_reply() -> Patches:
     return [patch.multiple(HeldLeases, receive=delayed, tick=patched)]
 
 
-@mutant(faults=RUSHED, workload="table", seed=6, seconds=10, anomaly=UNLOCKED)
+@mutant(faults=RUSHED, workload="table", seed=90, seconds=10, anomaly=UNLOCKED)
 def renewal_shortens_a_value_lease() -> Patches:
     """The next lease covers only the timestamps that are left of the lease that it replaces, and not its real time."""
     request, lock, receive = GrantedLeases.request, GrantedLeases._lock, HeldLeases.receive

@@ -2,6 +2,8 @@
 
 import os
 import signal
+import subprocess
+import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from itertools import islice, repeat
@@ -93,3 +95,15 @@ def test_each_cluster_program_either_runs_in_soak_or_only_measures() -> None:
     assert options_of.keys() == {name for name in PROGRAMS if not program_of(name).only_measures}
     for name, options in options_of.items():
         parse(name, program_of(name), options)
+
+
+def test_the_name_of_a_generated_case_does_not_depend_on_the_path_that_selects_it() -> None:
+    def names(*arguments: str) -> list[str]:
+        command = (sys.executable, "-m", "pytest", "-q", "--collect-only", *arguments)
+        done = subprocess.run(command, cwd=soak.ROOT, capture_output=True, text=True, check=True)
+        return [line for line in done.stdout.splitlines() if line.startswith("tests/tables/test_changes.py::")]
+
+    selected = names("tests/tables/test_changes.py")
+
+    assert any("aliased" in name for name in selected)
+    assert selected == names("-o", "python_files=test_changes.py")

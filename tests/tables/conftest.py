@@ -19,6 +19,7 @@ from tests.tables.support import EMAIL, PLACE, Users, users_with
 ABOUT_TYPES = ("compatibility", "exports", "generic_records", "imports", "kinds", "lookups", "round_trips", "structs")
 
 
+@pytest.hookimpl(tryfirst=True)  # otherwise the names of the cases depend on the paths in the command line
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     if {"db", "shell"} & set(metafunc.fixturenames):
         mark = pytest.mark.slow if metafunc.module.__name__.endswith(ABOUT_TYPES) else pytest.mark.soak

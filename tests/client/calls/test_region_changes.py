@@ -10,7 +10,7 @@ from nokv.proto.errors import ServerIsBusy
 from nokv.proto.frame import Kind
 from nokv.proto.ids import RegionId, StoreId, WorkerId
 from nokv.proto.placement.moves import MoveWorkerReply
-from tests.client.fakes.fake_cluster import FakeCluster, Fault
+from tests.client.fakes.fake_cluster import FakeCluster, Fault, ReceivedRequest
 from tests.client.fakes.simulation import Simulation
 
 Call = Callable[[nokv.AsyncClient], Awaitable[object]]
@@ -58,6 +58,27 @@ def test_a_change_that_was_not_sent_is_not_applied(name: str) -> None:
 
 def test_a_leader_transfer_that_has_begun_has_an_unknown_outcome() -> None:
     assert outcome(Simulation(), CHANGES["transfer_leader"]) == "unknown"
+
+
+def test_a_leader_transfer_ends_although_the_routes_do_not_show_the_new_leader(monkeypatch: pytest.MonkeyPatch) -> None:
+    sim = Simulation()
+    before = sim.cluster.routes(RoutesRequest(b"", 100))
+    monkeypatch.setattr(sim.cluster, "routes", lambda _request: before)
+    asked: list[StoreId] = []
+
+    def transfer(received: ReceivedRequest) -> None:
+        if received.kind == Kind.TRANSFER_LEADER:
+            asked.append(received.store_id)
+            sim.cluster.set_leader(1, 2)
+
+    sim.cluster.rule(transfer)
+
+    async def scenario() -> None:
+        async with sim.client() as db:
+            await db.cluster.transfer_leader(1, 2)
+
+    sim.run(scenario())
+    assert asked[-1] == 2
 
 
 def test_a_partial_split_has_an_unknown_outcome() -> None:

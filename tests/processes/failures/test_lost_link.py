@@ -27,6 +27,7 @@ def test_a_leader_that_cannot_reach_the_leader_of_group_zero_accepts_writes() ->
             db.cluster.transfer_leader(region, cut_off.store_id)
             db.put(b"k", b"beside the lost link")
             assert db.get(b"k") == b"beside the lost link"
-            assert next(route for route in cluster.routes() if route.region.id == region).leader_store
+            routes = cluster.admin.routes(cut_off.address).regions  # the node behind the lost link knows no leader
+            assert next(route for route in routes if route.region.id == region).leader_store
         finally:
             block(cluster.admin, cut_off, [])

@@ -330,7 +330,8 @@ class RegionChanges:
         """
         with self._begin("transfer_leader") as ctx:
             # The old leader answers before the election, so its answer does not prove success. Poll the routes until
-            # they show the new leader.
+            # they show the new leader. The polled node may be cut off from the new leader, so it is also enough that
+            # `store` answers a repeated request.
             body = encode_body(TransferLeaderRequest(StoreId(store)))
             while True:
                 route = route_among((self._routes.load(ctx)).regions, region)
@@ -344,6 +345,9 @@ class RegionChanges:
                     ctx, Kind.TRANSFER_LEADER, lookup, start, lambda _region: body, _decode_transfer
                 )
                 ctx.progress.note(Event.PART_APPLIED)
+                answered = lookup(start)
+                if answered is not None and answered.region.id == region and answered.leader_store == store:
+                    return
                 for _ in range(LEADER_POLLS):
                     self._sender.pause(ctx, LEADER_POLL_S)
                     if route_among((self._routes.load(ctx)).regions, region).leader_store == store:

@@ -22,7 +22,7 @@ import nokv
 from nokv.testing.cluster import ClusterError, LocalCluster
 from ops.cluster_tests.load import SHOWN, WAIT_S
 from ops.cluster_tests.program import Log, Program
-from ops.cluster_tests.upgrade.rolling import Version, extract, restart
+from ops.cluster_tests.upgrade.rolling import HOLD_VARIABLE, Version, extract, restart
 from ops.release.commits import LAST_RELEASE
 
 PREFIX: Final = b"key/"
@@ -138,10 +138,11 @@ def run(options: Options, *, log: Log) -> Report:
     with TemporaryDirectory(prefix="nokv-downgrade-") as temporary:
         extract(options.release, Path(temporary))
         old = Version("old", Path(temporary))
-        new = Version("new", Path(nokv.__file__).parents[1], holds=True)
+        new = Version("new", Path(nokv.__file__).parents[1])
         cluster = LocalCluster(nodes=1, workers=1, regions=1, http=True)
         (node,) = cluster.nodes
         old.install_on(node)  # the cluster must have a data format that the release knows
+        node.environ[HOLD_VARIABLE] = "true"
 
         with cluster:
             restart(cluster, node, new)

@@ -54,7 +54,8 @@ CLUSTER_TESTS = (".venv/bin/python", "-m", "ops.cluster_tests")
 REDIS_COPY = (".venv/bin/python", "-m", "ops.bench.gateway.copy_redis")
 REDIS_FAULTS = (".venv/bin/python", "-m", "ops.redis_programs.faults")
 KNOWN_SEEDS = (".venv/bin/pytest", "-q", "-m", "soak", "tests/sim/test_seeds.py")
-LONGER_S_MAX = {REDIS_COPY: 2400.0, REDIS_FAULTS: 2400.0, KNOWN_SEEDS: 3600.0}
+PLANTED_BUGS = (".venv/bin/pytest", "-q", "tests/sim/mutants/test_mutants.py::test_a_planted_bug_is_found")
+LONGER_S_MAX = {REDIS_COPY: 2400.0, REDIS_FAULTS: 2400.0, KNOWN_SEEDS: 3600.0, PLANTED_BUGS: 3600.0}
 """Limits for the commands that take more than STEP_S_MAX beside the other lanes on two cores."""
 SHORT_LOGS = ("raft.log_lag_bytes_max=2097152", "raft.log_retain_bytes=1048576", "raft.log_retain_entries=64")
 """Settings with which a store needs a snapshot after it has missed a few megabytes."""
@@ -209,7 +210,7 @@ def known_seeds(_rng: Random) -> Iterator[Command]:
     """Run the simulator's fixed seeds and search for all planted bugs. Every commit runs only some of them."""
     yield KNOWN_SEEDS
     yield ".venv/bin/pytest", "-q", "-m", "soak", "tests/sim/impairments/test_availability.py"
-    yield ".venv/bin/pytest", "-q", "tests/sim/mutants/test_mutants.py::test_a_planted_bug_is_found"
+    yield PLANTED_BUGS
 
 
 def object_storage(rng: Random) -> Iterator[Command]:

@@ -27,7 +27,8 @@ def test_a_leader_that_cannot_reach_the_leader_of_group_zero_accepts_writes() ->
             db.cluster.transfer_leader(region, cut_off.store_id)
             db.put(b"k", b"beside the lost link")
             assert db.get(b"k") == b"beside the lost link"
-            routes = cluster.admin.routes(cut_off.address).regions  # the node behind the lost link knows no leader
+            # Ask the node of the region's leader, because the leader of group 0 cannot learn of the transfer.
+            routes = cluster.admin.routes(cut_off.address).regions
             assert next(route for route in routes if route.region.id == region).leader_store
         finally:
             block(cluster.admin, cut_off, [])

@@ -111,6 +111,11 @@ class IndexDefinition(Struct, frozen=True, forbid_unknown_fields=True, omit_defa
         """Maps every field that the index reads to the option `each`, or to False if only `where` uses the field."""
         return dict.fromkeys(self.constants, False) | dict.fromkeys(self.fields, self.each)
 
+    @property
+    def attributes(self) -> set[str]:
+        """All names in the paths of `used_fields`."""
+        return {step for field in self.used_fields for step in field.split(".")}
+
     def renamed(self, name_of: Callable[[str], str]) -> Self:
         """The same index with other names of its fields."""
         each = name_of(self.each) if isinstance(self.each, str) else self.each

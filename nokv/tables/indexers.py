@@ -21,6 +21,7 @@ from nokv.tables.records.codec import Record
 from nokv.tables.records.field_types import AS_STORED, field_types, lacks
 from nokv.tables.records.fields import MissingFieldError, Rows, rows_reader, stored_steps, where_reader
 from nokv.tables.records.kinds import AbsentFields, only_new_kinds_lack
+from nokv.tables.releases.validators import edited_validators, with_validators
 from nokv.tables.schema import Schema
 
 
@@ -69,6 +70,8 @@ class Indexers[R]:
         """Everything that a writer needs. Raises TableError."""
         indexers = self.maintained()
         self._schema.check_functions(self._definition, history)
+        if errors := edited_validators(self._schema, self._definition, history):
+            raise errors[0]
         names = self.doubtful(history)
         doubtful = [indexer for indexer in indexers if indexer.name in names]
         may_fail = any(indexer.index.needs_function or indexer.index.unique for indexer in doubtful)
@@ -119,7 +122,7 @@ class Indexers[R]:
         """The indexes that are `doubtful` because of an index function or the record type, regardless of migrations."""
         functions = {name for name, index in self._definition.indexes.items() if index.needs_function}
         fields = {one.index_name for one in self._fields() if one.own != one.stored or not one.own.read_as}
-        return (functions & self._schema.indexes.keys()) | fields
+        return (functions & self._schema.indexes.keys()) | fields | with_validators(self._schema, self._definition)
 
     def changed_defaults(self) -> Iterator[str]:
         """The indexes that were built with another default of a field."""

@@ -46,7 +46,8 @@ class Index[R]:
     Args:
         unique: no two records may have the same value, unless the value is or contains None.
         version: raise it when the results of a function change, so that programs with the old function cannot write.
-        revision: raise it to state that an edited function gives the same results as before, for every record.
+        revision: raise it to state that an edited function, or an edited validator of an indexed field, gives the same
+            results as before for every record.
         descending: the fields that are in descending order; for a function, positions in its result from 0.
         each: a list field. A record gets one entry for each element of the list, and a field such as "lines.price" is
             read from that element. For an index on a function that returns a list, pass True.
@@ -68,6 +69,7 @@ class Index[R]:
         *fields: str,
         unique: bool = False,
         version: int = 0,
+        revision: int = 0,
         descending: bool | str | Sequence[str] = (),
         each: str | None = None,
         where: Mapping[str, object] | Callable[[Any], object] | None = None,

@@ -274,7 +274,7 @@ class Schema[K, R]:
         if index is None or not index.definition.needs_function:
             return False
         paths = self.versions.changed_fields(definition.oldest)
-        return bool(paths) and inference.may_read(self.records.description, (index.function, index.condition), paths)
+        return bool(paths and inference.read_fields(self.records.description, (index.function, index.condition), paths))
 
     # ---- types ------------------------------------------------------------------------------------------------------
 
@@ -317,10 +317,28 @@ class Schema[K, R]:
             fields = [self.stored_field(*field).readable() for field in used.items()]
             code = inference.IndexCode("", is_understood=True)
             if index.definition.needs_function or not all(field.read_as for field in fields):
-                names = None if index.definition.needs_function else {step for one in used for step in one.split(".")}
+                names = None if index.definition.needs_function else index.definition.attributes
                 code = inference.index_code(self.records.description, (index.function, index.condition), names)
-            codes[name] = code._replace(digest=digest(code.digest, [field.defaults for field in fields]))
+            validators = filter(None, map(self.validator_digests.get, self.index_inputs[name]))
+            codes[name] = code._replace(digest=digest(code.digest, [field.defaults for field in fields], *validators))
         return codes
+
+    @cached_property
+    def validator_digests(self) -> dict[str, str]:
+        """For each attribute of the record type, a hash of the validators that may change it, or ""."""
+        return inference.validator_digests(self.record_type)
+
+    @cached_property
+    def index_inputs(self) -> dict[str, list[str]]:
+        """For each declared index, the attributes in `validator_digests` on which its values may depend."""
+        inputs = {}
+        for name, index in self.indexes.items():
+            names = self.validator_digests.keys() & index.definition.attributes
+            if index.definition.needs_function:
+                functions = (index.function, index.condition)
+                names.update(inference.read_fields(self.records.description, functions, self.validator_digests))
+            inputs[name] = sorted(names)
+        return inputs
 
     @cached_property
     def function_codes(self) -> dict[str, inference.FunctionCode]:

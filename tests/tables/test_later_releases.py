@@ -133,7 +133,7 @@ def test_an_index_on_a_new_field_with_the_name_of_a_renamed_field_waits_for_the_
     assert_correct(table)
 
 
-# ---- a new validator -------------------------------------------------------------------------------------------------
+# ---- a wrong statement that a new validator gives equal values -------------------------------------------------------
 
 
 @dataclass
@@ -148,7 +148,7 @@ class Lowered:
 def test_migrate_names_a_record_that_the_old_release_has_indexed_without_a_new_validator(db):
     plain = record(email=...)
     old = started(db, plain, email=nokv.Index("email"))
-    new = started(db, Lowered, email=nokv.Index("email"))
+    new = started(db, Lowered, email=nokv.Index("email", revision=1))
     old.put(plain(1, "Bob"))
 
     with pytest.raises(nokv.TableError, match="disagrees with this program about the record 1"):
@@ -163,7 +163,7 @@ def test_migrate_names_a_record_that_the_old_release_has_indexed_without_a_new_v
 def test_a_user_of_some_partitions_leaves_the_comparison_beside_a_new_validator_to_others(db):
     plain = record(email=...)
     old = started(db, plain, email=nokv.Index("email"))
-    new = started(db, Lowered, email=nokv.Index("email"))
+    new = started(db, Lowered, email=nokv.Index("email", revision=1))
     old.put(plain(1, "Bob"))
 
     with patch.object(check, "Walk", side_effect=nokv.PermissionDeniedError("refused")):

@@ -11,6 +11,7 @@ import pytest
 from msgspec import Struct, field, structs
 
 import nokv
+from nokv.tables.inference import COMPILER
 from nokv.testing import AsyncMemoryClient, ManualClock, MemoryClient
 from tests.client.spaces.zones import repeated_time
 from tests.tables.support import EMAIL, User, Users, assert_correct, expiries, ids, users_with
@@ -33,7 +34,8 @@ def test_the_stored_format_is_the_documented_one(users: Users, db: MemoryClient)
         b'"email":[["NoneType","str"],HASH,null,false,false,false],'
         b'"city":[["str"],HASH,null,false,false,false],'
         b'"age":[["NoneType","int"],HASH,null,false,false,false]},"root":["object"]}'
-        b'],"passed":[HASH],"index_codes":{"email":HASH,"place":HASH}}'
+        b'],"passed":[HASH],"index_codes":{"email":HASH,"place":HASH},'
+        b'"validators":{"%s1.0":{"age":"","city":"","email":"","id":""}}}' % COMPILER.encode()
     )
     db.delete(b"_table/users/H")
     one = b"\x13\x80\x00\x20"

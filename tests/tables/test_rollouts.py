@@ -29,6 +29,7 @@ CHOICES = {
     "function": [("exact", 0), ("lower", 0), ("lower", 1)],
     "migration": ["", *CHANGES],
     "price_index": ["price", "cents"],
+    "lowers_name": [False, True],
 }
 
 
@@ -40,6 +41,10 @@ def to_euros(row):
     row["price"] //= 100
 
 
+def lower_name(row):
+    row.name = row.name.lower()
+
+
 class Release(NamedTuple):
     default: bool = False
     omits: bool = True
@@ -48,6 +53,7 @@ class Release(NamedTuple):
     function: tuple[str, int] = ("exact", 0)
     migration: str = ""
     price_index: str = "price"
+    lowers_name: bool = False
 
 
 class Process:
@@ -60,10 +66,13 @@ class Process:
         self.point = NamedTuple("Point", [(name, int) for name in release.order])
         self.line = msgspec.defstruct("Line", [("count", int), *[("discount", int, 0)] * release.has_discount])
         fields = [("id", int), ("email", str), ("price", int), ("at", self.point), ("lines", list[self.line])]
-        self.kind = msgspec.defstruct("Row", [*fields, ("public", bool, release.default)], omit_defaults=release.omits)
+        fields += [("name", str), ("public", bool, release.default)]
+        methods = {"__post_init__": lower_name} if release.lowers_name else {}
+        self.kind = msgspec.defstruct("Row", fields, namespace=methods, omit_defaults=release.omits)
         indexes = {
             "email": nokv.Index(self.function, unique=True, version=release.function[1]),
             release.price_index: nokv.Index("price"),
+            "name": nokv.Index("name"),
         }
         steps = {2: nokv.Migration(to_cents, to_euros, changes=CHANGES[release.migration])} if release.migration else {}
         self.table = nokv.Table(db, "t", nokv.Json(self.kind), key="id", indexes=indexes, migrations=steps)
@@ -71,7 +80,7 @@ class Process:
     def record(self, row):
         line = self.line(row["count"], *[row["discount"]] * self.release.has_discount)
         at = self.point(lat=1, lon=2)
-        return self.kind(row["id"], row["email"], row["price"] * self.scale, at, [line], row["public"])
+        return self.kind(row["id"], row["email"], row["price"] * self.scale, at, [line], row["name"], row["public"])
 
 
 class Rollout:
@@ -118,8 +127,9 @@ class Rollout:
         row |= {"price": random.randint(1, 2), "public": random.random() < 0.7, "count": random.randrange(2)}
         kept = self.rows.get(row["id"], {"discount": 0})["discount"]
         row["discount"] = random.choice([0, 5]) if process.release.has_discount else kept
-        process.table.put(process.record(row))
-        self.rows[row["id"]] = row
+        record = process.record(row | {"name": random.choice("bbB")})
+        process.table.put(record)
+        self.rows[row["id"]] = row | {"name": record.name}
         values = [process.function(process.record(one)) for one in self.rows.values()]
         assert len(set(values)) == len(values)
 
@@ -132,6 +142,7 @@ class Rollout:
             lookups = [
                 (table.scan(), records),
                 (table.find("email", email), [row for row in records if process.function(row) == email]),
+                (table.find("name", one.name), [row for row in records if row.name == one.name]),
                 (
                     table.find(process.release.price_index, one.price),
                     [row for row in records if row.price == one.price],
@@ -170,10 +181,11 @@ def test_each_read_and_lookup_is_right_or_a_call_has_raised_an_error(seeds):
 @pytest.mark.parametrize(
     "fault",
     [
-        (OldValues, "error", lambda *_: None),
+        (OldValues, "error", lambda *_, **_options: None),
         (History, "disputed", lambda _: set()),
         (History, "removed_by", lambda *_: {"lines.discount"}),
         (Schema, "check_functions", lambda *_: None),
+        (Schema, "validator_digests", {}),
     ],
     ids=lambda fault: fault[1],
 )

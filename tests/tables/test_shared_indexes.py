@@ -42,7 +42,7 @@ DECLARED = {2: nokv.Migration(lambda record: record | {"age": 1}, changes="age")
 
 
 def start(db, service, migrations=None):
-    indexes = {"name": nokv.Index("name")}
+    indexes = {"name": nokv.Index("name", revision=list(TYPES).index(service))}
     table = nokv.Table(db, "t", nokv.Json(TYPES[service]), key="id", indexes=indexes, migrations=migrations or {})
     table.create()
     return table
@@ -94,7 +94,7 @@ def test_a_comparison_does_not_count_for_a_service_that_starts_meanwhile(db):
 
 
 def test_a_start_after_a_plan_reads_no_record_but_a_start_after_a_rollback_does(db):
-    assert nokv.Table(db, "t", nokv.Json(B), key="id", indexes={"name": nokv.Index("name")}).plan().ok
+    assert nokv.Table(db, "t", nokv.Json(B), key="id", indexes={"name": nokv.Index("name", revision=1)}).plan().ok
 
     assert starts(db, "abAB".lower()) == "abAB"
 

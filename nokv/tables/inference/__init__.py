@@ -7,7 +7,8 @@ rule that NoKV does not inspect a user's functions. It calls them only with stor
 - `index_code` and `code_digest` (releases/release.py) tell `create` whether to read the records. Code that is not
   understood completely is compared at every start.
 - `function_code` refuses an index function that was edited under the same `version` and `revision`.
-- `may_read` (schema.py) tells whether a migration can change the input of an index function.
+- `validator_digests` (releases/validators.py) does the same for the validators that may change an indexed field.
+- `read_fields` (schema.py) tells whether a migration or a validator can change the input of an index function.
 - `may_vary` (releases/old_values.py) finds a `default_factory` that gives an old record no lasting value.
 - `may_change` (records/field_types.py) decides whether a field can be indexed without running the validators. In doubt
   it cannot, and a program whose record type lacks the field cannot write.
@@ -21,7 +22,7 @@ Other packages import only from this file.
 
 import re
 import sys
-from collections.abc import Mapping, Sequence, Set
+from collections.abc import Iterable, Mapping, Sequence, Set
 from typing import Final, NamedTuple
 
 from msgspec import structs
@@ -32,6 +33,7 @@ from nokv.tables.history import History, MigrationIdentity, Step, StoredType, di
 from nokv.tables.inference.code import Summary, is_of_library, summary, validators
 from nokv.tables.inference.code import may_change as may_change
 from nokv.tables.inference.code import may_vary as may_vary
+from nokv.tables.inference.field_validators import validator_digests as validator_digests
 from nokv.tables.records.stored_types import Description
 from nokv.tables.records.unknown_fields import canonical
 from nokv.tables.records.versions import Migration, Versions, renamed
@@ -106,11 +108,11 @@ def function_code(record: Description, functions: Sequence[object], version: int
     return FunctionCode(f"{COMPILER}{version}.{revision}", digest(lines))
 
 
-def may_read(record: Description, functions: Sequence[object], paths: Sequence[str]) -> bool:
-    """Whether functions name one of the stored fields `paths`, also in another spelling such as `userId`."""
+def read_fields(record: Description, functions: Sequence[object], paths: Iterable[str]) -> list[str]:
+    """The fields among `paths` that functions may read: those that they name, also in a spelling such as `userId`."""
     lines, is_complete = summary(functions, list(record.classes), with_sources=True)
     names = {"*", *(name.replace("_", "").lower() for _, text in lines for name in text.split("."))}
-    return any(not is_complete or path.partition(".")[0].replace("_", "").lower() in names for path in paths)
+    return [path for path in paths if not is_complete or path.partition(".")[0].replace("_", "").lower() in names]
 
 
 def check_repeatable(versions: Versions, raw: bytes, body: bytes) -> None:

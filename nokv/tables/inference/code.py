@@ -17,6 +17,7 @@ from collections.abc import Container, Iterable, Mapping, Sequence, Set
 from contextlib import suppress
 from functools import cache, partial
 from hashlib import blake2b
+from itertools import pairwise
 from operator import methodcaller
 from types import (
     BuiltinFunctionType,
@@ -114,7 +115,12 @@ class Summary(NamedTuple):
 
 
 def summary(
-    roots: Iterable[object], owners: Sequence[type] = (), *, with_variables: bool = True, with_sources: bool = False
+    roots: Iterable[object],
+    owners: Sequence[type] = (),
+    *,
+    with_variables: bool = True,
+    with_sources: bool = False,
+    program: str | None = None,
 ) -> Summary:
     """Summarise functions. Roots that are None are skipped.
 
@@ -124,8 +130,11 @@ def summary(
             installed packages. Without them, only an edit of the program's code changes the summary, which then skips
             what it does not understand.
         with_sources: whether code that reads the clock, random numbers or the environment counts as understood.
+        program: a module of the program, whose package is followed even if it is installed. By default, this is the
+            module of the first function.
     """
-    walk = _Walk(owners, _PURE_LIBRARIES | _SOURCES if with_sources else _PURE_LIBRARIES, with_variables=with_variables)
+    libraries = _PURE_LIBRARIES | _SOURCES if with_sources else _PURE_LIBRARIES
+    walk = _Walk(owners, libraries, program and _package_of(program), with_variables=with_variables)
     try:
         for root in roots:
             if root is not None:
@@ -144,7 +153,9 @@ class _NotUnderstoodError(Exception):
 class _Walk:
     """One call of `summary`. It has a method for each kind of value."""
 
-    def __init__(self, owners: Sequence[type], libraries: Container[str], *, with_variables: bool) -> None:
+    def __init__(
+        self, owners: Sequence[type], libraries: Container[str], package: str | None, *, with_variables: bool
+    ) -> None:
         self.lines: Final[list[_Line]] = []
         self._libraries = libraries
         self._with_variables = with_variables
@@ -158,8 +169,8 @@ class _Walk:
         self._computes_names = False
         self._seen: dict[int, tuple[int, object]] = {}
         """The number of each visited value, by `id`. It keeps the value alive, so that Python cannot reuse the `id`."""
-        self._package: str | None = None
-        """The package of the first function, which counts as the program even if it is installed."""
+        self._package = package
+        """The package that counts as the program even if it is installed. The first function decides if it is None."""
 
     def add(self, value: Any, depth: int) -> None:
         """Add the lines of any value."""
@@ -418,12 +429,35 @@ def is_of_library(function: object) -> bool:
 
 
 def may_change(owner: type, field: str, *, is_scalar: bool) -> bool:
-    """Whether validators of a whole record may change a field. Code that only reads a scalar does not change it."""
-    lines, is_complete = summary(validators(owner, set()), [owner], with_sources=True)
-    return not is_complete or any(
+    """Whether validators of a whole record may change a field."""
+    return writes(summary(validators(owner, set()), [owner], with_sources=True), field, is_scalar=is_scalar)
+
+
+def writes(code: Summary, field: str, *, is_scalar: bool) -> bool:
+    """Whether code may change a field of a record. Code that only reads a scalar does not change it."""
+    return not code.is_complete or any(
         name in _INDIRECT_WRITES or (name == field and not (is_scalar and operation == "LOAD_ATTR"))
-        for operation, name in lines
+        for operation, name in code.lines
     )
+
+
+def returns_argument(validator: object) -> bool:
+    """Whether the validator of a field certainly returns the object that it gets, unless it raises an error."""
+    if not isinstance(validator, FunctionType | MethodType):
+        return False
+    code = validator.__code__
+    position = isinstance(validator, MethodType)
+    if code.co_argcount <= position:
+        return False
+
+    argument = code.co_varnames[position]
+    for before, step in pairwise(dis.get_instructions(code)):
+        if "STORE_FAST" in step.opname and argument in _texts(step.argval):
+            return False
+        loads_argument = before.opname.startswith("LOAD_FAST") and before.argval == argument
+        if step.opname == "RETURN_VALUE" and (step.is_jump_target or not loads_argument):
+            return False
+    return True
 
 
 def may_vary(factory: object) -> bool:

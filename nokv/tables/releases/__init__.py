@@ -6,6 +6,7 @@ old_values     finds a record to which the release gives another value
 trial          judges the findings, and adds the release to the history
 
 declaration    the next definition, from what a program declares
+validators     refuses an edit of the validators of an indexed field
 compatibility  the rules that decide whether two record types can run side by side
 
 A trial has three kinds of findings, and only obstacles have a `Severity`. `plan` reports all findings. `Trial.admit`

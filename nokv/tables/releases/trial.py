@@ -21,6 +21,7 @@ from nokv.tables.releases import compatibility
 from nokv.tables.releases.compatibility import IndexChange, Severity
 from nokv.tables.releases.dry_run import DryRun
 from nokv.tables.releases.release import Release
+from nokv.tables.releases.validators import edited_validators, recorded_validators
 from nokv.tables.results import Difference, TablePlan
 
 EARLIER: Final = "beside an earlier release; call retire_other_releases() if it runs no longer"
@@ -79,6 +80,7 @@ class Trial[R]:
         errors = self._wrong_values()
         if self.release.is_newer:
             errors = [*self.dry_run.failures.values(), *errors, *self.wrong_indexes(), *self.duplicates]
+        errors += self._edited_validators()
         if errors:
             raise errors[0]
 
@@ -142,7 +144,10 @@ class Trial[R]:
             if own := release.schema.function_codes.get(name):
                 known = functions.get(name, {})
                 functions[name] = dict(list((known | {own.label: own.digest}).items())[-RELEASES_MAX:])
-        return structs.replace(history, index_codes=codes, functions=functions, mixed=sorted(mixed))
+        validators = recorded_validators(release.schema, definition, history)
+        return structs.replace(
+            history, index_codes=codes, functions=functions, validators=validators, mixed=sorted(mixed)
+        )
 
     @property
     def _table(self) -> str:
@@ -205,7 +210,12 @@ class Trial[R]:
             *filter(None, [self.dry_run.random_value]),
             *self.wrong_indexes(),
             *self.duplicates,
+            *self._edited_validators(),
         ]
+
+    def _edited_validators(self) -> list[TableError]:
+        release = self.release
+        return edited_validators(release.schema, release.definition, release.history, release.added)
 
     # ---- obstacles --------------------------------------------------------------------------------------------------
 

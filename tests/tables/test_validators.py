@@ -1,0 +1,222 @@
+"""A release cannot change the validators of an indexed field unnoticed, even if all present records agree."""
+
+from dataclasses import dataclass, make_dataclass
+from typing import Annotated
+
+import pytest
+
+import nokv
+from nokv.tables.inference import validator_digests
+from nokv.tables.inference.code import returns_argument
+from tests.tables.support import assert_correct
+
+pydantic = pytest.importorskip("pydantic")
+
+pytestmark = pytest.mark.parametrize("db", ["one region"], indirect=True)
+
+EDITED = "depends on the field 'email', whose validators differ"
+
+
+@dataclass
+class Plain:
+    id: int
+    email: str
+    name: str = ""
+
+
+@dataclass
+class InPostInit(Plain):
+    def __post_init__(self):
+        self.email = self.email.lower()
+
+
+class Model(pydantic.BaseModel):
+    id: int
+    email: str
+    name: str = ""
+
+
+class InFieldValidator(Model):
+    @pydantic.field_validator("email")
+    @classmethod
+    def lower(cls, email):
+        return email.lower()
+
+
+class InDocument(Model):
+    @pydantic.model_validator(mode="before")
+    @classmethod
+    def lower(cls, document):
+        return {name: one.lower() if isinstance(one, str) else one for name, one in document.items()}
+
+
+class InAnnotation(Model):
+    email: Annotated[str, pydantic.AfterValidator(str.lower)]
+
+
+class InConstraint(Model):
+    email: Annotated[str, pydantic.StringConstraints(to_lower=True)]
+
+
+class InConfiguration(Model):
+    model_config = pydantic.ConfigDict(str_to_lower=True)
+
+
+LOWERING = [InPostInit, InFieldValidator, InDocument, InAnnotation, InConstraint, InConfiguration]
+
+
+class OnlyChecks(Model):
+    @pydantic.field_validator("email")
+    @classmethod
+    def check(cls, email):
+        if " " in email:
+            raise ValueError(f"{email} has a space")
+        return email
+
+    @pydantic.model_validator(mode="after")
+    def compare(self):
+        assert self.email != self.name
+        return self
+
+
+class ChangesAnotherField(Model):
+    name: Annotated[str, pydantic.AfterValidator(str.strip), pydantic.StringConstraints(to_upper=True)] = ""
+
+
+def declared(db, kind, migration=None, **indexes):
+    migrations = {2: migration} if migration else {}
+    return nokv.Table(db, "t", nokv.Json(kind), key="id", indexes=indexes, migrations=migrations)
+
+
+def started(db, kind, migration=None, **indexes):
+    table = declared(db, kind, migration, **indexes)
+    table.create()
+    return table
+
+
+def by_email(db, kind, **options):
+    return started(db, kind, email=nokv.Index("email", **options))
+
+
+@pytest.mark.parametrize("kind", LOWERING)
+def test_a_new_validator_is_refused_and_the_old_release_continues(db, kind):
+    old = by_email(db, Model)
+    new = declared(db, kind, email=nokv.Index("email"))
+
+    assert EDITED in new.plan().refusals[0]
+    for call in (new.create, new.migrate, lambda: new.put(kind(id=2, email="ada"))):
+        with pytest.raises(nokv.TableError, match=EDITED):
+            call()
+
+    old.put(Model(id=1, email="Bob"))
+    assert by_email(db, Model).find("email", "Bob").count() == 1
+
+
+@pytest.mark.parametrize("kind", LOWERING)
+def test_a_removed_validator_is_refused(db, kind):
+    by_email(db, kind)
+
+    with pytest.raises(nokv.TableError, match=EDITED):
+        by_email(db, Model)
+
+
+@pytest.mark.parametrize("kind", LOWERING)
+def test_a_stored_record_overrules_a_raised_revision(db, kind):
+    by_email(db, Model).put(Model(id=1, email="Bob"))
+
+    with pytest.raises(nokv.TableError, match="disagrees with this program about the record 1"):
+        by_email(db, kind, revision=1)
+
+
+def test_a_raised_revision_lets_both_releases_start_in_any_order(db):
+    by_email(db, Model)
+
+    for _ in range(2):
+        new = by_email(db, InPostInit, revision=1)
+        by_email(db, Model).put(Model(id=1, email="bob"))
+
+    assert new.find("email", "bob").all() == [InPostInit(1, "bob")]
+    with pytest.raises(nokv.TableError, match="pass revision=2"):
+        by_email(db, InAnnotation, revision=1)
+
+
+@pytest.mark.parametrize("kind", [OnlyChecks, ChangesAnotherField, Plain])
+def test_validators_that_cannot_change_the_field_need_no_revision(db, kind):
+    by_email(db, Model).put(Model(id=1, email="Bob"))
+
+    assert by_email(db, kind).find("email", "Bob").count() == 1
+
+
+@pytest.mark.parametrize("kind", LOWERING)
+def test_with_a_migration_lookups_find_the_writes_of_the_old_release(db, kind):
+    old = by_email(db, Model)
+    lower = nokv.Migration(lambda row: row | {"email": row["email"].lower()}, dict, changes=["email"])
+    new = started(db, kind, lower, lowered=nokv.Index("email"))
+
+    by_email(db, Model).put(Model(id=1, email="Bob"))
+    new.put(kind(id=2, email="BOB"))
+    assert [new.find("lowered", "bob").count(), old.find("email", "Bob").count()] == [2, 1]
+
+    new.migrate()
+    assert started(db, kind, lower, lowered=nokv.Index("email")).find("lowered", "bob").count() == 2
+    assert_correct(new)
+
+
+def test_a_migration_of_no_field_hides_no_new_validator(db):
+    by_email(db, Model)
+
+    with pytest.raises(nokv.TableError, match=EDITED):
+        started(db, InPostInit, nokv.Migration(changes=()), email=nokv.Index("email"))
+
+
+def test_a_new_index_cannot_come_with_a_new_validator_of_its_field(db):
+    started(db, Model)
+    with pytest.raises(nokv.TableError, match=EDITED):
+        by_email(db, InPostInit)
+
+    started(db, InPostInit)
+
+    assert by_email(db, InPostInit).index_states() == {"email": "ready"}
+
+
+def test_a_new_validator_of_the_input_of_an_index_function_is_refused(db):
+    def initial(row):
+        return row.email[:1]
+
+    started(db, Model, initial=nokv.Index(initial))
+    started(db, ChangesAnotherField, initial=nokv.Index(initial))
+
+    with pytest.raises(nokv.TableError, match=EDITED):
+        started(db, InPostInit, initial=nokv.Index(initial))
+
+
+def test_a_program_without_the_index_does_not_replace_its_validators(db):
+    by_email(db, InPostInit)
+    started(db, Model)
+
+    by_email(db, InPostInit)
+    with pytest.raises(nokv.TableError, match=EDITED):
+        by_email(db, Model)
+
+
+def test_validators_are_found_in_nested_objects_and_in_elements(db):
+    def keep_first(tags):
+        del tags[1:]
+        return tags
+
+    type Tree = list[Tree] | Annotated[str, pydantic.AfterValidator(str.lower)]
+    tags = Annotated[list[str], pydantic.AfterValidator(keep_first)]
+    kind = make_dataclass("Row", [("users", dict[str, InPostInit | None]), ("tree", Tree), ("tags", tags)])
+
+    assert {name for name, code in validator_digests(kind).items() if code} == {"email", "tree", "tags"}
+
+
+def reassigns(value):
+    value = value.lower()
+    return value  # noqa: RET504
+
+
+def test_only_a_function_that_always_returns_its_argument_counts_as_a_check(db):
+    changing = [reassigns, lambda value: value or "", lambda value: "" if value else value, lambda *values: values]
+
+    assert returns_argument(lambda value: value) and not any(map(returns_argument, [*changing, str.lower]))

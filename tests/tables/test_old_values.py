@@ -318,3 +318,28 @@ def test_a_unique_index_waits_only_with_the_option(db):
 def test_a_misspelt_constant_in_where_is_refused(db, kind, where):
     with pytest.raises(nokv.UsageError, match="is always"):
         started(db, kind, one=nokv.Index("id", unique=True, where=where))
+
+
+def with_before_validator(**fields):
+    pydantic = pytest.importorskip("pydantic")
+    keep = pydantic.model_validator(mode="before")(lambda document: document)
+    return pydantic.create_model("Record", id=int, __validators__={"keep": keep}, **fields)
+
+
+def test_a_validator_of_the_document_hides_no_changed_default(db):
+    started(db).put({"id": 1})
+    started(db, with_before_validator(public=(bool, False)))
+
+    assert_refused(db, declared(db, with_before_validator(public=(bool, True))), "its default has changed")
+
+
+def test_a_nested_model_whose_fields_the_history_lacks_is_no_obstacle(db):
+    kind = with_before_validator(owner=with_before_validator(name=str))
+    started(db, kind)
+    history = msgspec.json.decode(db.get(b"_table/t/H"))
+    fields = history["types"][0]["fields"]
+    fields["owner"][0] = ["model-fields"]
+    del fields["owner.id"], fields["owner.name"], history["passed"]
+    db.put(b"_table/t/H", msgspec.json.encode(history))
+
+    assert declared(db, kind).plan().obstacles == ()

@@ -156,11 +156,9 @@ class Description:
     def _of_pydantic(self, node: Mapping[str, Any]) -> Iterator[Member]:
         name = node["type"]
         inner = self._inner(node)
-        function = node.get("function", {}).get("function") if name.startswith("function-") else None
-        if function is not None and function not in self.functions:
-            self.functions.append(function)
+        function = self._noted_function(node)
 
-        if "cls" in node and (fields := node.get("schema", node).get("fields")) is not None:
+        if "cls" in node and (fields := self._fields_of(node)) is not None:
             yield _pydantic_object(node, fields)
         elif name in ("enum", "literal"):
             for constant in node.get("members") or node["expected"]:
@@ -180,6 +178,20 @@ class Description:
             yield Member(name, {**_plain(name, node).limits, "form": "pydantic"})
         else:
             yield _plain(name, node)
+
+    def _fields_of(self, node: Mapping[str, Any]) -> Any:
+        """The fields of a class, or None. A validator with `mode="before"` lies between a class and its fields."""
+        inner = node.get("schema", node)
+        while self._noted_function(inner) is not None and "schema" in inner:
+            inner = inner["schema"]
+        return inner.get("fields")
+
+    def _noted_function(self, node: Mapping[str, Any]) -> object:
+        """Add the validator of a node to `functions`, and return it. Returns None if the node is no validator."""
+        function = node.get("function", {}).get("function") if node["type"].startswith("function-") else None
+        if function is not None and function not in self.functions:
+            self.functions.append(function)
+        return function
 
 
 def _constant_result(factory: Any) -> str:

@@ -265,7 +265,7 @@ def _fields(
         yield KeptField("", TypeField(older.root, None), TypeField(newer.root, None))
     for path in sorted(path for path in before.keys() | now.keys() if not is_declared(path, converted)):
         if path in before and path in now:
-            is_alike = not is_exact and _may_be_alike(before[path], now[path])
+            is_alike = _hides_fields(before[path]) or (not is_exact and _may_be_alike(before[path], now[path]))
             yield KeptField(path, replace(before[path], types=now[path].types) if is_alike else before[path], now[path])
         elif _both_have_owner(path, before, now):
             yield _single_field(path, before, now)
@@ -284,6 +284,11 @@ def _single_field(path: str, before: dict[str, TypeField], now: dict[str, TypeFi
     siblings = [field for name, field in lacking.items() if name.rpartition(".")[0] == parent]
     outer = "".join(text for name, field in having.items() if path.startswith(f"{name}.") for text in field.types)
     return SingleField(path, having[path], siblings, path in now, set(re.findall(r"(\w+)\[", outer)))
+
+
+def _hides_fields(field: TypeField) -> bool:
+    """Whether a history of 0.10 has only the name of pydantic's schema, as for a class with a `before` validator."""
+    return any("model-fields" in text or "dataclass-args" in text for text in field.types)
 
 
 def _may_be_alike(*fields: TypeField) -> bool:

@@ -112,8 +112,8 @@ class History(Struct, frozen=True, omit_defaults=True):
     """For each index, a hash of the code that computes its values in the release that has called `create` last."""
     functions: dict[str, dict[str, str]] = {}
     """For each index with a function, the hash of that function under each `inference.FunctionCode.label`."""
-    validators: dict[str, dict[str, str]] = {}
-    """The hashes of the validators of each field, under the labels of releases/validators.py."""
+    validators: dict[str, dict[str, list[str]]] = {}
+    """For each field, the hashes of the validators that releases may use; see releases/validators.py."""
     mixed: list[str] = []
     """The indexes whose code has changed since the last `migrate`, so that their entries may be of two releases."""
     unenforced: list[str] = []

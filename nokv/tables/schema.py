@@ -325,20 +325,24 @@ class Schema[K, R]:
 
     @cached_property
     def validator_digests(self) -> dict[str, str]:
-        """For each attribute of the record type, a hash of the validators that may change it, or ""."""
+        """For each field of the record type, a hash of the validators that may change it, or ""."""
         return inference.validator_digests(self.record_type)
 
     @cached_property
     def index_inputs(self) -> dict[str, list[str]]:
-        """For each declared index, the attributes in `validator_digests` on which its values may depend."""
+        """For each declared index, the fields in `validator_digests` on which its values may depend."""
         inputs = {}
         for name, index in self.indexes.items():
-            names = self.validator_digests.keys() & index.definition.attributes
+            names = self.named_fields(index.definition)
             if index.definition.needs_function:
                 functions = (index.function, index.condition)
                 names.update(inference.read_fields(self.records.description, functions, self.validator_digests))
             inputs[name] = sorted(names)
         return inputs
+
+    def named_fields(self, index: IndexDefinition) -> set[str]:
+        """The fields in `validator_digests` that an index names, and the objects around them."""
+        return {path for path in self.validator_digests if index.attributes.issuperset(path.split("."))}
 
     @cached_property
     def function_codes(self) -> dict[str, inference.FunctionCode]:

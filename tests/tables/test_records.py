@@ -35,7 +35,7 @@ def test_the_stored_format_is_the_documented_one(users: Users, db: MemoryClient)
         b'"city":[["str"],HASH,null,false,false,false],'
         b'"age":[["NoneType","int"],HASH,null,false,false,false]},"root":["object"]}'
         b'],"passed":[HASH],"index_codes":{"email":HASH,"place":HASH},'
-        b'"validators":{"%s1.0":{"age":"","city":"","email":"","id":""}}}' % COMPILER.encode()
+        b'"validators":{"%s1.0":{"age":[""],"city":[""],"email":[""],"id":[""]}}}' % COMPILER.encode()
     )
     db.delete(b"_table/users/H")
     one = b"\x13\x80\x00\x20"

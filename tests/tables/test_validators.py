@@ -1,6 +1,7 @@
 """A release cannot change the validators of an indexed field unnoticed, even if all present records agree."""
 
 from dataclasses import dataclass, make_dataclass
+from threading import Lock
 from typing import Annotated
 
 import pytest
@@ -62,7 +63,24 @@ class InConfiguration(Model):
     model_config = pydantic.ConfigDict(str_to_lower=True)
 
 
-LOWERING = [InPostInit, InFieldValidator, InDocument, InAnnotation, InConstraint, InConfiguration]
+class InInit(Model):
+    def __init__(self, **fields):
+        super().__init__(**fields | {"email": fields["email"].lower()})
+
+
+with pytest.deprecated_call():
+
+    class InOldValidator(Model):
+        @pydantic.validator("email")
+        @classmethod
+        def lower(cls, email):
+            return email.lower()
+
+
+LOWERING = [
+    *(InPostInit, InFieldValidator, InDocument, InAnnotation),
+    *(InConstraint, InConfiguration, InInit, InOldValidator),
+]
 
 
 class OnlyChecks(Model):
@@ -81,6 +99,10 @@ class OnlyChecks(Model):
 
 class ChangesAnotherField(Model):
     name: Annotated[str, pydantic.AfterValidator(str.strip), pydantic.StringConstraints(to_upper=True)] = ""
+
+
+class WithContact(Model):
+    contact: InFieldValidator | None = None
 
 
 def declared(db, kind, migration=None, **indexes):
@@ -140,7 +162,7 @@ def test_a_raised_revision_lets_both_releases_start_in_any_order(db):
         by_email(db, InAnnotation, revision=1)
 
 
-@pytest.mark.parametrize("kind", [OnlyChecks, ChangesAnotherField, Plain])
+@pytest.mark.parametrize("kind", [OnlyChecks, ChangesAnotherField, WithContact, Plain])
 def test_validators_that_cannot_change_the_field_need_no_revision(db, kind):
     by_email(db, Model).put(Model(id=1, email="Bob"))
 
@@ -169,14 +191,68 @@ def test_a_migration_of_no_field_hides_no_new_validator(db):
         started(db, InPostInit, nokv.Migration(changes=()), email=nokv.Index("email"))
 
 
-def test_a_new_index_cannot_come_with_a_new_validator_of_its_field(db):
+def test_an_index_can_be_added_only_after_releases_with_other_validators_are_retired(db):
     started(db, Model)
+    new = started(db, InPostInit)
     with pytest.raises(nokv.TableError, match=EDITED):
         by_email(db, InPostInit)
 
-    started(db, InPostInit)
+    new.retire_other_releases()
 
     assert by_email(db, InPostInit).index_states() == {"email": "ready"}
+
+
+def test_a_refused_release_can_retire_the_others_and_build_the_index_again(db):
+    by_email(db, Model, unique=True).put(Model(id=1, email="Bob"))
+    new = declared(db, InPostInit, email=nokv.Index("email", unique=True))
+
+    new.retire_other_releases()
+    with pytest.raises(nokv.TableError, match="disagrees"):
+        new.create()
+    new.drop_index("email")
+    new.create()
+
+    assert new.find("email", "bob").all() == [InPostInit(1, "bob")]
+    with pytest.raises(nokv.TableError, match=EDITED):
+        declared(db, Model, email=nokv.Index("email", unique=True)).put(Model(id=2, email="BOB"))
+
+
+def test_a_rename_hides_no_new_validator(db):
+    started(db, make_dataclass("Row", [("id", int), ("mail", str)]), email=nokv.Index("mail"))
+
+    with pytest.raises(nokv.TableError, match=EDITED):
+        started(db, InPostInit, nokv.Rename({"mail": "email"}), email=nokv.Index("email"))
+
+
+def test_a_computed_field_depends_on_the_validators_of_its_input(db):
+    class Computed(Model):
+        @pydantic.model_validator(mode="after")
+        def compute(self):
+            self.email = f"{self.name}@example.org"
+            return self
+
+    class FromLowered(Computed):
+        name: Annotated[str, pydantic.StringConstraints(to_lower=True)] = ""
+
+    by_email(db, Computed)
+
+    with pytest.raises(nokv.TableError, match=EDITED):
+        by_email(db, FromLowered)
+
+
+def test_a_variable_that_differs_between_processes_is_no_edit(db):
+    def with_lock(lock):
+        return make_dataclass("Row", [], bases=(Plain,), namespace={"__post_init__": lambda _row: lock and None})
+
+    by_email(db, with_lock(None))
+
+    assert by_email(db, with_lock(Lock())).index_states() == {"email": "ready"}
+
+
+def test_a_field_may_have_the_name_of_an_attribute_of_pydantic(db):
+    kind = make_dataclass("Row", [("model_config", str, "small"), ("model_fields", int, 1)], bases=(Plain,))
+
+    assert by_email(db, kind).index_states() == {"email": "ready"}
 
 
 def test_a_new_validator_of_the_input_of_an_index_function_is_refused(db):
@@ -208,7 +284,7 @@ def test_validators_are_found_in_nested_objects_and_in_elements(db):
     tags = Annotated[list[str], pydantic.AfterValidator(keep_first)]
     kind = make_dataclass("Row", [("users", dict[str, InPostInit | None]), ("tree", Tree), ("tags", tags)])
 
-    assert {name for name, code in validator_digests(kind).items() if code} == {"email", "tree", "tags"}
+    assert {name for name, code in validator_digests(kind).items() if code} == {"users.email", "tree", "tags"}
 
 
 def reassigns(value):

@@ -208,7 +208,8 @@ class AsyncTable[K, R](AsyncView):
     async def retire_other_releases(self) -> None:
         """Record that no program with another record type runs any more, until such a program calls `create` again.
 
-        `plan` then ignores these releases, and a write may erase the fields that only they have. Raises TableError.
+        `plan` then ignores these releases, and a write may erase the fields that only they have. Their validators
+        no longer refuse this release. Raises TableError.
         """
         await (
             self._client("retire_other_releases").attempts(isolation="snapshot").run(retire, self._schema, of_all=True)

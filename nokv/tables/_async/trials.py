@@ -29,6 +29,7 @@ from nokv.tables.releases.declaration import stored_or_new
 from nokv.tables.releases.dry_run import DryRun
 from nokv.tables.releases.release import Release
 from nokv.tables.releases.trial import Trial
+from nokv.tables.releases.validators import recorded_validators
 from nokv.tables.results import TablePlan
 from nokv.tables.schema import Schema
 
@@ -199,7 +200,10 @@ async def retire[R](tx: AsyncTxn, schema: Schema[Any, R], *, of_all: bool) -> No
     """See `History.after_retirement`. Raises TableError."""
     layout = schema.layout
     found = await tx.get_many([layout.definition, layout.history], isolation="serializable")
-    schema.accept(found.get(layout.definition))
+    definition = schema.accept(found.get(layout.definition)).definition
     before = layout.decoded_history(found.get(layout.history))
-    if (after := before.after_retirement(schema.records.stored_type, of_all=of_all)) != before:
+    after = before.after_retirement(schema.records.stored_type, of_all=of_all)
+    if of_all:
+        after = structs.replace(after, validators=recorded_validators(schema, definition, History()))
+    if after != before:
         await tx.put(layout.history, after.encode())

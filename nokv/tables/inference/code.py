@@ -412,12 +412,15 @@ class _Walk:
 def validators(kind: type, fields: Set[str] | None = None) -> list[object]:
     """The functions of a class that run when a record is decoded. `fields` restricts the validators of fields."""
     code = getattr(kind, "__pydantic_decorators__", None)
-    decorated = list(getattr(code, "model_validators", {}).values())
-    of_fields = getattr(code, "field_validators", {}).values()
+    decorated = [one for group in ("model_validators", "root_validators") for one in getattr(code, group, {}).values()]
+    of_fields = [one for group in ("field_validators", "validators") for one in getattr(code, group, {}).values()]
     decorated += [one for one in of_fields if fields is None or (fields and {"*", *fields} & set(one.info.fields))]
-    names = ("__post_init__", "__attrs_post_init__", "model_post_init")
+    names = ["__post_init__", "__attrs_post_init__", "model_post_init"]
+    if getattr(kind, "__pydantic_custom_init__", False):
+        names.append("__init__")
     hooks = [vars(base).get(name) for base in kind.__mro__ if _is_own(base.__module__) for name in names]
-    found = [*hooks, *(one.func for one in decorated)]
+    # pydantic wraps the functions of its deprecated decorators in a shim.
+    found = [*hooks, *(getattr(kind, one.cls_var_name) if one.shim else one.func for one in decorated)]
     # For private attributes, pydantic adds a hook of its own, which may wrap that of the program.
     return [one for one in found if one is not None and not is_of_library(one)]
 

@@ -1,11 +1,11 @@
 """Finds the validators that may change each field of a record type when a stored record is decoded.
 
 An index on such a field depends on its validators as it would on an index function. Options of pydantic such as
-`to_lower` count as validators. Fields are identified by the names of their attributes, at any level of the record.
+`to_lower` count as validators. A field is identified by its attributes, such as "lines.price".
 """
 
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from datetime import date, time
 from decimal import Decimal
@@ -16,60 +16,78 @@ from uuid import UUID
 
 from nokv.client.spaces.hints import Resolved, UnresolvedHintError, annotated_names, field_hint, members
 from nokv.tables.history import digest
-from nokv.tables.inference.code import returns_argument, summary, validators, writes
+from nokv.tables.inference.code import Summary, returns_argument, summary, validators, writes
+from nokv.tables.records.stored_types import LEVELS_MAX
 
 _IMMUTABLE: Final = (str, bytes, int, float, Decimal, date, time, UUID, Enum, NoneType)
 _TEXT_OPTIONS: Final = ("strip_whitespace", "to_lower", "to_upper")
 """The options of pydantic that change a text. In the configuration of a model, they begin with `str_`."""
 
+type _Fields = dict[str, list[Resolved]]
+"""The fields of a class, each with the members of its type and the types of their elements."""
+type _Codes = dict[str, list[object]]
+
 
 def validator_digests(record_type: Any) -> dict[str, str]:
     """For each field, a hash of the program's own code in its validators, or "" if no validator can change it."""
     codes = defaultdict[str, list[object]](list)
-    owners = {_class_of(part.hint): part.hint for part in _parts(record_type, [])}
-    waiting = list(owners)
-    while waiting:
-        kind = waiting.pop(0)
-        fields = {name: _field_parts(owners[kind], name) for name in _field_names(kind)}
-        for name, code in _validator_codes(kind, fields):
-            codes[name] += code
-        for parts in fields.values():
-            for part in parts:
-                if (nested := _class_of(part.hint)) not in owners:
-                    owners[nested] = part.hint
-                    waiting.append(nested)
-    return {name: digest(code) if code else "" for name, code in sorted(codes.items())}
+    known: dict[type, tuple[_Fields, _Codes]] = {}
+
+    def add(parts: list[Resolved], prefix: str, outer: tuple[type, ...]) -> None:
+        for part in parts:
+            kind = _class_of(part.hint)
+            if kind in outer or len(outer) == LEVELS_MAX:
+                continue
+            if kind not in known:
+                fields = {name: _field_parts(part.hint, name) for name in _field_names(kind)}
+                known[kind] = fields, _class_codes(kind, fields) if fields else {}
+            fields, own = known[kind]
+            for name, inner in fields.items():
+                codes[prefix + name] += own[name]
+                add(inner, f"{prefix}{name}.", (*outer, kind))
+
+    add(list(_parts(record_type, [])), "", ())
+    return {path: digest(code) if code else "" for path, code in sorted(codes.items())}
 
 
-def _validator_codes(kind: type, fields: dict[str, list[Resolved]]) -> Iterator[tuple[str, list[object]]]:
-    """Each field of a class, with the summaries of its validators and the names of its options."""
-    if not fields:
-        return
-    of_record = validators(kind, set())
+def _class_codes(kind: type, fields: _Fields) -> _Codes:
+    """The code of each field: its own validators, and those of the whole record that may change it."""
+    own = {name: _field_code(kind, name, parts) for name, parts in fields.items()}
+    codes = {name: code.copy() for name, code in own.items()}
     decorated = getattr(getattr(kind, "__pydantic_decorators__", None), "model_validators", {}).values()
-    of_documents = [one.func for one in decorated if one.info.mode != "after"]  # these need not name the fields
-    summaries = [summary([one], [kind], with_sources=True) for one in of_record]
-    config = getattr(kind, "model_config", None) or getattr(kind, "__pydantic_config__", {})
+    of_documents = [one.func for one in decorated if one.info.mode != "after"]
 
-    for name, parts in fields.items():
-        is_scalar = bool(parts) and all(_is_immutable(part.hint) for part in parts)
-        functions = [
-            one
-            for one, lines in zip(of_record, summaries, strict=True)
-            if one in of_documents or writes(lines, name, is_scalar=is_scalar)
-        ]
-        metadata = [one for part in parts for one in part.metadata]
-        of_field = [one for one in validators(kind, {name}) if one not in of_record]
-        of_field += [getattr(one, "func", None) for one in metadata if type(one).__name__.endswith("Validator")]
-        functions += [one for one in of_field if not (is_scalar and returns_argument(one))]
+    for validator in validators(kind, set()):
+        logic = _logic(validator, kind)
+        may_hide_fields = validator in of_documents or any(operation == "IMPORT_NAME" for operation, _ in logic.lines)
+        # A validator may compute one field from another field, whose validators have run before.
+        named = {text for _, text in logic.lines}
+        inputs = [code for name, code in own.items() if code and name in named]
+        for name, parts in fields.items():
+            if may_hide_fields or writes(logic, name, is_scalar=_is_scalar(parts)):
+                codes[name] += [logic.lines, *inputs]
+    return codes
 
-        options = [option for option in _TEXT_OPTIONS if any(getattr(one, option, None) for one in metadata)]
-        if any(part.hint is str for part in parts):
-            options += [option for option in _TEXT_OPTIONS if config.get(f"str_{option}")]
-        options += [part.hint.__name__ for part in parts if _validates_itself(part.hint)]
 
-        logic = [summary([one], [kind], with_variables=False, program=kind.__module__).lines for one in functions]
-        yield name, [*logic, *sorted(set(options))]
+def _field_code(kind: type, name: str, parts: list[Resolved]) -> list[object]:
+    """The summaries of the validators of one field, and the names of its options."""
+    metadata = [one for part in parts for one in part.metadata]
+    of_record = validators(kind, set())
+    functions = [one for one in validators(kind, {name}) if one not in of_record]
+    functions += [getattr(one, "func", None) for one in metadata if type(one).__name__.endswith("Validator")]
+    if _is_scalar(parts):
+        functions = [one for one in functions if not returns_argument(one)]
+
+    options = {option for option in _TEXT_OPTIONS if any(getattr(one, option, None) for one in metadata)}
+    if any(part.hint is str for part in parts):
+        options.update(option for option in _TEXT_OPTIONS if _config(kind).get(f"str_{option}"))
+    options.update(part.hint.__name__ for part in parts if _validates_itself(part.hint))
+    return [*(_logic(one, kind).lines for one in functions), *sorted(options)]
+
+
+def _logic(validator: object, kind: type) -> Summary:
+    """A summary without the values of variables, which may differ between the processes of one release."""
+    return summary([validator], [kind], with_variables=False, program=kind.__module__)
 
 
 def _parts(hint: Any, seen: list[Resolved]) -> Iterator[Resolved]:
@@ -94,11 +112,22 @@ def _class_of(hint: Any) -> type:
 
 
 def _field_names(kind: type) -> list[str]:
-    return [] if issubclass(kind, _IMMUTABLE) else sorted(getattr(kind, "model_fields", None) or annotated_names(kind))
+    if issubclass(kind, _IMMUTABLE):
+        return []
+    return sorted(getattr(kind, "__pydantic_fields__", None) or annotated_names(kind))
 
 
-def _is_immutable(hint: Any) -> bool:
-    return get_origin(hint) is Literal or issubclass(_class_of(hint), _IMMUTABLE)
+def _config(kind: Any) -> Mapping[str, object]:
+    """The configuration of pydantic. In a class that is no model, `model_config` may be a field."""
+    is_model = hasattr(kind, "__pydantic_root_model__")
+    config: Mapping[str, object] = kind.model_config if is_model else getattr(kind, "__pydantic_config__", {})
+    return config
+
+
+def _is_scalar(parts: list[Resolved]) -> bool:
+    """Whether all values of a field are immutable, so that only an assignment can change the field."""
+    hints = [part.hint for part in parts]
+    return bool(hints) and all(get_origin(one) is Literal or issubclass(_class_of(one), _IMMUTABLE) for one in hints)
 
 
 def _validates_itself(hint: Any) -> bool:

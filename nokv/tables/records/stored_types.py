@@ -18,7 +18,7 @@ from nokv.tables.history import TypeField, digest
 
 DICT_NAMES: Final = tuple(kind.__name__ for kind in DICTS)
 EMPTY_FACTORIES: Final = (list, *DICTS, set, frozenset, tuple)
-_LEVELS_MAX: Final = 5
+LEVELS_MAX: Final = 5
 """The most levels of nested classes that a stored type describes.
 
 Without this limit, classes that refer to each other would give exponentially many field paths.
@@ -109,7 +109,7 @@ class Description:
         levels = sum(isinstance(get_origin(one) or one, type) for one in outer)
         texts = set()
         for member in members:
-            if member.kind and member.kind not in outer and levels < _LEVELS_MAX:
+            if member.kind and member.kind not in outer and levels < LEVELS_MAX:
                 label = f"(member={member.limits.get('tag', objects.index(member))})" * (len(objects) > 1)
                 self._add_fields(member, prefix, (*outer, member.kind), label)
             inner = prefix + "*." * (member.name == "dict")

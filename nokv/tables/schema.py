@@ -306,7 +306,9 @@ class Schema[K, R]:
     @cached_property
     def code_digest(self) -> str:
         """A hash of the migrations and the validators."""
-        return inference.code_digest(self.versions, self.records.description)
+        return digest(
+            inference.code_digest(self.versions, self.records.description), self.validators_of(self.key.index)
+        )
 
     @cached_property
     def index_codes(self) -> dict[str, inference.IndexCode]:
@@ -343,6 +345,11 @@ class Schema[K, R]:
     def named_fields(self, index: IndexDefinition) -> set[str]:
         """The fields in `validator_digests` that an index names, and the objects around them."""
         return {path for path in self.validator_digests if index.attributes.issuperset(path.split("."))}
+
+    def validators_of(self, index: IndexDefinition) -> list[str]:
+        """The hashes of the validators that may change the `named_fields` of an index."""
+        digests = (self.validator_digests[path] for path in sorted(self.named_fields(index)))
+        return list(filter(None, digests))
 
     @cached_property
     def function_codes(self) -> dict[str, inference.FunctionCode]:

@@ -240,6 +240,22 @@ def test_a_computed_field_depends_on_the_validators_of_its_input(db):
         by_email(db, FromLowered)
 
 
+@pytest.mark.parametrize("kind", LOWERING)
+def test_a_validator_that_changes_a_stored_primary_key_is_refused_until_the_record_has_moved(db, kind):
+    old, new = (nokv.Table(db, "t", nokv.Json(one), key="email") for one in (Model, kind))
+    old.create()
+    old.put(Model(id=1, email="Bob"))
+    with pytest.raises(nokv.TableError, match="primary key 'Bob', which a validator changes to 'bob'"):
+        new.create()
+
+    record = new.get("Bob")
+    new.delete("Bob")
+    new.put(record)
+    new.create()
+
+    assert new.scan().all() == [new.get("bob")] == [record]
+
+
 def test_a_variable_that_differs_between_processes_is_no_edit(db):
     def with_lock(lock):
         return make_dataclass("Row", [], bases=(Plain,), namespace={"__post_init__": lambda _row: lock and None})

@@ -5,6 +5,7 @@ computes the index entries. trial.py judges the findings.
 """
 
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Final
 
 from nokv.client.errors import CodecError, NokvError
@@ -40,6 +41,7 @@ class DryRun[R]:
         version = self._definition.version
         self._is_reversible = version < schema.versions.newest and schema.versions.is_reversible(version)
         self._old_values = OldValues(schema, release.history)
+        self._may_change_key = bool(schema.validators_of(schema.key.index))
 
         # Volatile
         unproved = [one for one in indexers if one.is_building or one.name in release.searched]
@@ -83,6 +85,8 @@ class DryRun[R]:
                 is_complete = False
             if self.changed_value is None:
                 self.changed_value = self._old_values.error(record, version, changed, is_complete=is_complete)
+            if self.changed_value is None and self._may_change_key:
+                self.changed_value = self._changed_key(record)
             again = schema.records.decoded(primary, raw) if self._may_vary else record
             for indexer in self.tried:
                 entries = indexer.entries(record)
@@ -94,6 +98,18 @@ class DryRun[R]:
             self.failed += 1
             if len(self.failures) < DIFFERENCES_MAX:
                 self.failures[shown(primary)] = error
+
+    def _changed_key(self, record: Record[R]) -> TableError | None:
+        """The refusal for a record that a lookup by its primary key would miss. Raises BAD_RECORD."""
+        key = self._schema.records.key_of(record.typed)
+        with suppress(TypeError):  # `definitions.prepare` reports a key of another type
+            if self._schema.key.encode(key) != record.primary:
+                text = (
+                    f"has the primary key {shown(record.primary)!r:.80}, which a validator changes to {key!r:.80}: "
+                    "delete the record and put it again, before you call create()"
+                )
+                return TableError(text, table=self._schema.layout.name)
+        return None
 
     def _converted(self, primary: bytes, version: int, stored: bytes, changed: set[str]) -> tuple[Record[R], bool]:
         """Convert an older record, add the fields that differ to `changed`, and try to write it. Raises BAD_RECORD.

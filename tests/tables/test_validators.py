@@ -303,6 +303,12 @@ def test_validators_are_found_in_nested_objects_and_in_elements(db):
     assert {name for name, code in validator_digests(kind).items() if code} == {"users.email", "tree", "tags"}
 
 
+def test_the_internal_state_of_a_library_type_has_no_fields(db):
+    kind = pydantic.create_model("Row", site=pydantic.HttpUrl, secret=pydantic.SecretStr)
+
+    assert list(validator_digests(kind)) == ["secret", "site"]
+
+
 def reassigns(value):
     value = value.lower()
     return value  # noqa: RET504

@@ -20,6 +20,10 @@ from nokv.tables.inference.code import Summary, returns_argument, summary, valid
 from nokv.tables.records.stored_types import LEVELS_MAX
 
 _IMMUTABLE: Final = (str, bytes, int, float, Decimal, date, time, UUID, Enum, NoneType)
+_FIELD_LISTS: Final = (
+    *("__struct_fields__", "__dataclass_fields__", "__pydantic_fields__", "__attrs_attrs__"),
+    *("_fields", "__required_keys__"),  # NamedTuple and TypedDict
+)
 _TEXT_OPTIONS: Final = ("strip_whitespace", "to_lower", "to_upper")
 """The options of pydantic that change a text. In the configuration of a model, they begin with `str_`."""
 
@@ -112,7 +116,8 @@ def _class_of(hint: Any) -> type:
 
 
 def _field_names(kind: type) -> list[str]:
-    if issubclass(kind, _IMMUTABLE):
+    """The fields that a codec stores. Other classes, such as URLs, annotate only their internal state."""
+    if not any(hasattr(kind, name) for name in _FIELD_LISTS):
         return []
     return sorted(getattr(kind, "__pydantic_fields__", None) or annotated_names(kind))
 

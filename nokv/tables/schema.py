@@ -4,7 +4,7 @@ The stored definition decides which indexes exist. It uses the field names of th
 newer version may have renamed these fields.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property, partial
 from typing import Any, Final, Literal
 
@@ -306,9 +306,8 @@ class Schema[K, R]:
     @cached_property
     def code_digest(self) -> str:
         """A hash of the migrations and the validators."""
-        return digest(
-            inference.code_digest(self.versions, self.records.description), self.validators_of(self.key.index)
-        )
+        of_key = self.validators_of(self.named_fields(self.key.index))
+        return digest(inference.code_digest(self.versions, self.records.description), of_key)
 
     @cached_property
     def index_codes(self) -> dict[str, inference.IndexCode]:
@@ -321,7 +320,7 @@ class Schema[K, R]:
             if index.definition.needs_function or not all(field.read_as for field in fields):
                 names = None if index.definition.needs_function else index.definition.attributes
                 code = inference.index_code(self.records.description, (index.function, index.condition), names)
-            validators = filter(None, map(self.validator_digests.get, self.index_inputs[name]))
+            validators = self.validators_of(self.index_inputs[name])
             codes[name] = code._replace(digest=digest(code.digest, [field.defaults for field in fields], *validators))
         return codes
 
@@ -346,10 +345,9 @@ class Schema[K, R]:
         """The fields in `validator_digests` that an index names, and the objects around them."""
         return {path for path in self.validator_digests if index.attributes.issuperset(path.split("."))}
 
-    def validators_of(self, index: IndexDefinition) -> list[str]:
-        """The hashes of the validators that may change the `named_fields` of an index."""
-        digests = (self.validator_digests[path] for path in sorted(self.named_fields(index)))
-        return list(filter(None, digests))
+    def validators_of(self, fields: Iterable[str]) -> list[str]:
+        """The hashes of the validators that may change these fields."""
+        return list(filter(None, map(self.validator_digests.get, sorted(fields))))
 
     @cached_property
     def function_codes(self) -> dict[str, inference.FunctionCode]:

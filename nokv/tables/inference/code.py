@@ -449,7 +449,7 @@ def returns_argument(validator: object) -> bool:
     if not isinstance(validator, FunctionType | MethodType):
         return False
     code = validator.__code__
-    position = isinstance(validator, MethodType)
+    position = 1 if isinstance(validator, MethodType) else 0  # the first parameter of a method is `cls`
     if code.co_argcount <= position:
         return False
 

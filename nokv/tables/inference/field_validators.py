@@ -59,16 +59,18 @@ def _class_codes(kind: type, fields: _Fields) -> _Codes:
     own = {name: _field_code(kind, name, parts) for name, parts in fields.items()}
     codes = {name: code.copy() for name, code in own.items()}
     decorated = getattr(getattr(kind, "__pydantic_decorators__", None), "model_validators", {}).values()
-    of_documents = [one.func for one in decorated if one.info.mode != "after"]
+    with_raw_input = [one.func for one in decorated if one.info.mode != "after"]
 
     for validator in validators(kind, set()):
         logic = _logic(validator, kind)
-        may_hide_fields = validator in of_documents or any(operation == "IMPORT_NAME" for operation, _ in logic.lines)
+        # Code that gets the raw input, or calls a locally imported helper, can change a field without naming it.
+        has_import = any(operation == "IMPORT_NAME" for operation, _ in logic.lines)
+        may_change_all = validator in with_raw_input or has_import
         # A validator may compute one field from another field, whose validators have run before.
         named = {text for _, text in logic.lines}
         inputs = [code for name, code in own.items() if code and name in named]
         for name, parts in fields.items():
-            if may_hide_fields or writes(logic, name, is_scalar=_is_scalar(parts)):
+            if may_change_all or writes(logic, name, is_scalar=_is_scalar(parts)):
                 codes[name] += [logic.lines, *inputs]
     return codes
 

@@ -41,7 +41,7 @@ class DryRun[R]:
         version = self._definition.version
         self._is_reversible = version < schema.versions.newest and schema.versions.is_reversible(version)
         self._old_values = OldValues(schema, release.history)
-        self._may_change_key = bool(schema.validators_of(schema.key.index))
+        self._may_change_key = bool(schema.validators_of(schema.named_fields(schema.key.index)))
 
         # Volatile
         unproved = [one for one in indexers if one.is_building or one.name in release.searched]

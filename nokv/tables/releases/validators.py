@@ -80,7 +80,7 @@ def with_validators[R](schema: Schema[Any, R], definition: Definition) -> set[st
     return {
         name
         for name, index in definition.maintained.items()
-        if schema.validators_of(schema.in_own_names(index, definition))
+        if schema.validators_of(schema.named_fields(schema.in_own_names(index, definition)))
     }
 
 

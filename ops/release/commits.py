@@ -3,6 +3,7 @@
 from typing import Final
 
 RELEASES: Final = {
+    "0.11": "5654f990a175b6fa8f432def34f24d9be409256e",
     "0.10": "331db9aac41b96fd9177d55dfd1593001fd22b2f",
     "0.9": "5f0071686403be275629cca22e695a2f4bf7e096",
     "0.8": "ab3a38bb0093dafa1cc29f03f1e5ac3e9d471f79",

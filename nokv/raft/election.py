@@ -62,11 +62,11 @@ def become_pre_candidate(raft: Raft) -> None:
         raft.sink.info(f"{raft.id:x} became pre-candidate at term {raft.term}")
 
 
-def become_candidate(raft: Raft) -> None:
+def become_candidate(raft: Raft, *, is_successor: bool = False) -> None:
     """Start a term and vote for this node."""
     assert raft.role is not Role.LEADER
     _reset(raft, Term(raft.term + 1))
-    _enter(raft, Candidate())
+    _enter(raft, Candidate(is_successor=is_successor))
     raft.vote = raft.id
     if raft.sink is not None:
         raft.sink.info(f"{raft.id:x} became candidate at term {raft.term}")
@@ -153,7 +153,7 @@ def _campaign(raft: Raft, reason: Campaign) -> None:
         answer = MessageType.PRE_VOTE_RESP
         term = Term(raft.term + 1)
     else:
-        become_candidate(raft)
+        become_candidate(raft, is_successor=reason is Campaign.TRANSFER)
         kind = MessageType.VOTE
         answer = MessageType.VOTE_RESP
         term = raft.term
@@ -174,12 +174,17 @@ def _campaign(raft: Raft, reason: Campaign) -> None:
 # ---- votes -----------------------------------------------------------------------------------------------------------
 
 
+def is_from_successor(request: Message) -> bool:
+    """Whether the leader has consented to the campaign of a vote request, and so has given up its lease."""
+    return request.context == TRANSFER_CONTEXT
+
+
 def ignored_by_lease(raft: Raft, message: Message) -> bool:
     """Whether a campaign in a later term is ignored because the leader was active within an election timeout (thesis
     4.2.3)."""
     if not (raft.config.check_quorum and raft.lead and raft.election_elapsed < raft.config.election_tick):
         return False
-    if message.context == TRANSFER_CONTEXT:
+    if is_from_successor(message):
         return False
     if raft.sink is not None:
         remaining = raft.config.election_tick - raft.election_elapsed
@@ -341,6 +346,20 @@ def finish_transfer_if_caught_up(raft: Raft, peer: PeerId, progress: Progress) -
         if raft.sink is not None:
             raft.sink.info(f"{raft.id:x} sent MsgTimeoutNow to {peer:x} after received MsgAppResp")
         raft.send(MessageType.TIMEOUT_NOW, peer)
+
+
+def repeat_transfer(raft: Raft) -> None:
+    """Repeat the unanswered messages of a leadership transfer: the leader's request to campaign, or the successor's
+    vote requests. The receivers handle these messages like duplicates of the network."""
+    state = raft.state
+    if isinstance(state, Leader) and state.transferee:
+        if raft.tracker.progress[state.transferee].match == raft.log.last_index():
+            raft.send(MessageType.TIMEOUT_NOW, state.transferee)
+    elif isinstance(state, Candidate) and state.is_successor and raft.id in state.votes:
+        last_term, last = raft.log.last_id()
+        for peer in raft.tracker.voter_ids:
+            if peer not in state.votes:
+                raft.send(MessageType.VOTE, peer, log_term=last_term, index=last, context=TRANSFER_CONTEXT)
 
 
 def forward_transfer_request(raft: Raft, message: Message) -> None:

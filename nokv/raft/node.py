@@ -148,6 +148,11 @@ class RawNode:
         """Try to transfer the leadership to `target`. The attempt ends after an election timeout."""
         self._raft.step(Message(type=MessageType.TRANSFER_LEADER, sender=target))
 
+    def repeat_transfer(self) -> None:
+        """Repeat the unanswered messages of a leadership transfer, if this node is its leader or its successor. Without
+        a repetition, a lost message stops the group's writes for an election timeout."""
+        election.repeat_transfer(self._raft)
+
     def forget_leader(self) -> None:
         """Forget a leader that is known to be dead, so that this node may vote at once."""
         self._raft.step(Message(type=MessageType.FORGET_LEADER, sender=self._raft.id))

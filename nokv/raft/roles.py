@@ -112,12 +112,14 @@ class PreCandidate:
 
 
 class Candidate:
-    """The state of a candidate: the votes so far. Only the first response of a peer counts."""
+    """The state of a candidate: the votes so far. Only the first response of a peer counts. `is_successor` means that
+    the leader of the previous term has consented to the campaign."""
 
-    __slots__ = ("votes",)
+    __slots__ = ("is_successor", "votes")
     role: Final = Role.CANDIDATE
 
-    def __init__(self) -> None:
+    def __init__(self, *, is_successor: bool = False) -> None:
+        self.is_successor: Final = is_successor
         self.votes: dict[PeerId, bool] = {}
 
 

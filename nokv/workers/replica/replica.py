@@ -8,7 +8,8 @@ clients when the leadership is lost. states.py lists the states of a replica.
   applied.
 - Each offered request gets one reply: its result, a refusal, or OutcomeUnknown after it was proposed.
 - A voter ignores vote requests for one election timeout after a restart. Before the restart, the voter may have
-  acknowledged a leader, whose lease relies on this acknowledgement.
+  acknowledged a leader, whose lease relies on this acknowledgement. The voter does answer the leader's successor,
+  because the leader has then given up its lease.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -44,6 +45,7 @@ from nokv.raft import (
     StepError,
     StepPeerNotFound,
 )
+from nokv.raft.election import is_from_successor
 from nokv.storage.engine import CorruptionError, Engine
 from nokv.storage.raft_log import RaftLog
 from nokv.workers.base.change_tracker import Change, ChangeTracker
@@ -96,6 +98,8 @@ TO_LEADERS: Final = frozenset(
 """Responses to leaders and candidates. A follower that has a leader ignores them: a late response of a higher term
 would make the follower leave its leader, whose lease relies on its followers not voting for others (Raft thesis
 6.4.1)."""
+
+_VOTE_REQUESTS: Final = (MessageType.VOTE, MessageType.PRE_VOTE)
 
 CAMPAIGN_EVERY_TICKS: Final = 3
 """Ticks between two campaigns of a region's first leader. Each campaign is one round of pre-votes, which disturbs no
@@ -209,7 +213,7 @@ class Replica:
         """Start from stored state.
 
         Args:
-            vote_grace_until_ms: the time until which the replica ignores vote requests.
+            vote_grace_until_ms: the time until which the replica votes only for a leader's successor.
             campaign_ticks: the number of ticks in which the replica campaigns repeatedly while no leader is known.
         """
         self.peer_id: Final = peer_id
@@ -760,7 +764,7 @@ class Replica:
         nothing."""
         if message.to != self.peer_id or message.type not in FROM_PEERS or message.sender == self.peer_id:
             return False  # a message from this replica itself would count as an acknowledgement of its own disk
-        if now_ms < self._vote_grace_until_ms and message.type in (MessageType.VOTE, MessageType.PRE_VOTE):
+        if now_ms < self._vote_grace_until_ms and message.type in _VOTE_REQUESTS and not is_from_successor(message):
             return False
         if message.type in TO_LEADERS and self.node.has_leader:
             return False
@@ -844,6 +848,7 @@ class Replica:
             if not self.planned_transfer.ticks_left:
                 self.planned_transfer = None
         if not self.leader or self.leadership.transfer is not None:
+            self.node.repeat_transfer()  # a replica drops messages while it restarts or moves between workers
             self.leadership.tick(self.node)
         self._expire(effects, now_ms)
         self.sender.is_urgent &= self.leads

@@ -216,8 +216,9 @@ def open_replica(
 ) -> Replica:
     """Open this store's replica of `machine.region` from its stored state. All entries of the log must be durable.
 
-    Unless the replica is `fresh`, a voter ignores vote requests for one election timeout: before the restart, it may
-    have acknowledged a leader, whose lease relies on this acknowledgement. A single voter campaigns at once.
+    Unless the replica is `fresh`, a voter votes only for a leader's successor for one election timeout: before the
+    restart, it may have acknowledged a leader, whose lease relies on this acknowledgement. A single voter campaigns at
+    once.
 
     Args:
         first_leader: whether this replica should lead a region that has had no leader yet.

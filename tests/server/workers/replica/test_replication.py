@@ -12,6 +12,7 @@ from nokv.proto.frame import Kind, encode, split
 from nokv.proto.ids import LATEST, LogIndex, RegionId, StoreId, Term, Ts, ts_of
 from nokv.proto.raft import Message, MessageType
 from nokv.proto.region import FIRST_EPOCH, RegionEpoch
+from nokv.raft import Role
 from nokv.workers.metrics.region_reports import status_of
 from nokv.workers.replica.replica import PAUSED, TO_LEADERS
 from tests.server.workers.cluster import WALL_MS, WORKER, Cluster, region
@@ -386,6 +387,58 @@ def test_a_restarted_voter_ignores_vote_requests_for_an_election_timeout() -> No
     cluster.run(800)
     assert all(cluster.core(i).host.replicas[RegionId(1)].term == term for i in (a, b))
     assert cluster.leader(among=iter((a, b))) in (a, b)
+
+
+def restart_replicas(cluster: Cluster, *store_ids: int) -> None:
+    for store_id in store_ids:
+        cluster.kill(store_id)
+        cluster.restart(store_id)
+    cluster.until(lambda: all(RegionId(1) in cluster.core(i).host.replicas for i in store_ids))
+
+
+def test_restarted_voters_elect_the_target_of_a_transfer_at_once() -> None:
+    cluster = Cluster()
+    leader = cluster.leader()
+    cluster.run(300)
+    a, b = others(cluster, leader)
+    cluster.cut(b)
+    restart_replicas(cluster, b)
+    cluster.send(leader, Kind.TRANSFER_LEADER, TransferLeaderRequest(StoreId(a)))
+    cluster.until(lambda: cluster.core(a).host.replicas[RegionId(1)].node.basic_status().role is Role.CANDIDATE)
+    cluster.heal()
+    cluster.cut(leader)
+    cluster.until(lambda: cluster.core(a).host.replicas[RegionId(1)].leads, within_ms=400)
+
+
+@pytest.mark.parametrize("lost_ms", [0, 250])
+def test_restarted_voters_elect_a_leader_that_resumes_after_a_move(lost_ms: int) -> None:
+    """The voters may be in a move themselves, and then lose the first vote requests."""
+    cluster = Cluster()
+    leader = cluster.leader()
+    cluster.run(300)
+    term = cluster.core(leader).host.replicas[RegionId(1)].term
+    restart_replicas(cluster, *cluster.stores)
+    cluster.cut(leader)
+    host = cluster.core(leader).host
+    moved = host.replicas[RegionId(1)]
+    moved.resume_leadership(term)
+    host.touch(moved)
+    cluster.run(lost_ms)
+    cluster.heal()
+    cluster.until(lambda: moved.leads, within_ms=300)
+    assert moved.term == term + 1
+
+
+def test_a_transfer_succeeds_although_its_target_has_lost_the_request_to_campaign() -> None:
+    cluster = Cluster()
+    leader = cluster.leader()
+    cluster.run(300)
+    target, _other = others(cluster, leader)
+    cluster.cut(target)
+    cluster.send(leader, Kind.TRANSFER_LEADER, TransferLeaderRequest(StoreId(target)))
+    cluster.run(150)
+    cluster.heal()
+    cluster.until(lambda: cluster.core(target).host.replicas[RegionId(1)].leads, within_ms=300)
 
 
 @pytest.mark.parametrize("power_cut", [True, False])

@@ -575,9 +575,7 @@ class ManifestCore:
         if command is not None:
             self._proposals.try_propose(command)
         step = self._store_lifecycle.member_step(now_ms)
-        if step is not None and propose_change(
-            self._replica.region, (step,), self._replica.node, self._replica.proposals
-        ):
+        if step is not None and propose_change(self._replica.region, step, self._replica.node, self._replica.proposals):
             self.host.touch(self._replica)
         required = self._store_lifecycle.successor(now_ms)
         successor = required or self._scheduler.better_leader(now_ms)

@@ -175,7 +175,7 @@ def _promotion_fault(step: Replace | GiveVotes, region: RegionView, view: Cluste
             return f"store {store_id} is leaving, so its replica cannot become a voter"
         if peer.role is PeerRole.LEARNER and view.is_too_small(store_id):
             return f"the disk of store {store_id} has become full"
-        # The next plan promotes the other learners, or chooses another store.
+        # The next plan chooses another store, or removes the other learners.
         if peer.role is PeerRole.LEARNER and isinstance(step, GiveVotes) and _is_silent(store_id, view):
             return f"store {store_id} sends no heartbeats"
     return ""

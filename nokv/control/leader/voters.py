@@ -19,11 +19,13 @@ priority:
 If stores have labels, and three or more can vote, `spread_voters` names the stores that should vote. Rule 1 then
 promotes these stores. When all of them vote and are alive, a last rule demotes the other voters.
 
-The functions are pure. A step changes one vote, so no joint configuration is needed. The peer id of a store is its
+The functions are pure. A step promotes two learners together, in a joint configuration, if one promotion would give an
+even number: the second learner could die in between. All other steps change one replica. The peer id of a store is its
 store id. The leader does not demote itself, but transfers the leadership first.
 """
 
 from collections.abc import Container, Iterator, Mapping, Sequence
+from itertools import chain
 from typing import Final
 
 from msgspec import Struct
@@ -43,6 +45,10 @@ entries in about a second."""
 
 SPREAD_VOTERS_MIN: Final = 3
 """Smallest number of voters that is spread over failure domains. Fewer voters survive no failure, wherever they are."""
+
+
+type MemberStep = tuple[PeerChange, ...]
+"""The changes of one log entry, which are all of the same kind."""
 
 
 class GroupZeroMembers(Struct, frozen=True):
@@ -85,8 +91,8 @@ class GroupZeroMembers(Struct, frozen=True):
         return up and match > 0 and self.last_index - match <= CAUGHT_UP_ENTRIES
 
 
-def next_steps(members: GroupZeroMembers, *, voters_max: int, gone_ms: int) -> Iterator[PeerChange]:
-    """The possible changes, the most urgent first. At most one change is made before the possible changes are computed
+def next_steps(members: GroupZeroMembers, *, voters_max: int, gone_ms: int) -> Iterator[MemberStep]:
+    """The possible steps, the most urgent first. At most one step is taken before the possible steps are computed
     again.
 
     REQUIRES: the region is not joint.
@@ -95,25 +101,34 @@ def next_steps(members: GroupZeroMembers, *, voters_max: int, gone_ms: int) -> I
     gone = [store_id for store_id in voters if members.is_gone(store_id, gone_ms)]
     wanted = spread_voters(members, voters_max=voters_max, gone_ms=gone_ms)
 
-    if wanted:
-        yield from (_change(PeerChangeKind.PROMOTE, store_id) for store_id in wanted if store_id not in members.voters)
-    else:
-        yield from _promote_ready_learner(members, gone, voters_max)
-    yield from _retire_departed_stores(members)
-    yield from _add_missing_learners(members)
-    yield from _demote_gone_voter(members, gone)
-    yield from _demote_surplus_voters(members, wanted)
+    yield from _promote_learners(members, wanted, gone, voters_max)
+    changes = chain(
+        _retire_departed_stores(members),
+        _add_missing_learners(members),
+        _demote_gone_voter(members, gone),
+        _demote_surplus_voters(members, wanted),
+    )
+    yield from ((change,) for change in changes)
 
 
-def _promote_ready_learner(members: GroupZeroMembers, gone: Sequence[StoreId], voters_max: int) -> Iterator[PeerChange]:
+def _promote_learners(
+    members: GroupZeroMembers, wanted: Sequence[StoreId], gone: Sequence[StoreId], voters_max: int
+) -> Iterator[MemberStep]:
     """Rules 1 and 2."""
-    ready = [peer.store_id for peer in members.region.peers if peer.role is PeerRole.LEARNER and members.can_vote(peer)]
     living = sum(members.is_in_cluster(store_id) and store_id not in gone for store_id in members.voters)
-
-    reaches_higher_odd = living < _odd(min(living + len(ready), voters_max))
-    nobody_stays = not any(members.states.get(store_id) is StoreState.UP for store_id in members.voters)
-    if ready and (reaches_higher_odd or nobody_stays):
-        yield _change(PeerChangeKind.PROMOTE, ready[0])
+    to_next_odd = 1 + living % 2
+    if wanted:
+        chosen = [store_id for store_id in wanted if store_id not in members.voters][:to_next_odd]
+    else:
+        learners = [peer for peer in members.region.peers if peer.role is PeerRole.LEARNER]
+        ready = [peer.store_id for peer in learners if members.can_vote(peer)]
+        reaches_higher_odd = living < _odd(min(living + len(ready), voters_max))
+        somebody_stays = any(members.states.get(store_id) is StoreState.UP for store_id in members.voters)
+        if somebody_stays and not reaches_higher_odd:
+            return
+        chosen = ready[: to_next_odd if reaches_higher_odd else 1]
+    if chosen:
+        yield tuple(_change(PeerChangeKind.PROMOTE, store_id) for store_id in chosen)
 
 
 def _retire_departed_stores(members: GroupZeroMembers) -> Iterator[PeerChange]:
@@ -148,15 +163,16 @@ def _demote_surplus_voters(members: GroupZeroMembers, wanted: Sequence[StoreId])
         yield _change(PeerChangeKind.DEMOTE, store_id)
 
 
-def cause_of(step: PeerChange, members: GroupZeroMembers, gone_ms: int) -> str:
+def cause_of(step: MemberStep, members: GroupZeroMembers, gone_ms: int) -> str:
     """Why `next_steps` has returned a step."""
-    if step.kind is PeerChangeKind.ADD_LEARNER:
+    change = step[0]
+    if change.kind is PeerChangeKind.ADD_LEARNER:
         return "every node has a replica of the control plane"
-    if step.kind is PeerChangeKind.PROMOTE:
+    if change.kind is PeerChangeKind.PROMOTE:
         return "the node has caught up, and the control plane needs its vote"
-    if not members.is_in_cluster(step.store_id):
+    if not members.is_in_cluster(change.store_id):
         return "the node leaves the cluster, or its disk was rolled back"
-    if members.is_gone(step.store_id, gone_ms):
+    if members.is_gone(change.store_id, gone_ms):
         return "the node has been silent for schedule.store_gone_s"
     return "other voters are spread better over the failure domains"
 

@@ -11,8 +11,8 @@ administrator.
 - A learner that an interrupted replacement has left behind takes the place of the lost replica. A learner is not
   removed for its age alone, because copying can take hours, and some learners are permanent. But if its store has not
   even begun to copy in time, and another store accepts a replica, the learner is removed.
-- A learner that a scheduler has added is removed if its operation was lost and the region has all its voters, or if the
-  learner's disk is full or its store is down.
+- A learner that a scheduler has added is removed if its operation was lost and the live stores allow no further voter,
+  or if the learner's disk is full or its store is down.
 - A replica that its store has given up is removed before its replacement is added. A store gives a replica up if its
   files are damaged or its disk is full. When the store asks for the region again, it gets a learner with a new peer id
   (nokv.manifest.repairs). Neither the removal nor the addition waits for `schedule.cooldown_ms`.
@@ -37,7 +37,7 @@ from nokv.control.schedulers.common import (
     pending_copies,
     spread_of,
     stores_to_vacate,
-    voters_possible,
+    voters_wanted,
 )
 from nokv.control.work import Work, select
 from nokv.proto.ids import StoreId
@@ -81,7 +81,7 @@ def repair(view: ClusterView, settings: ScheduleSection) -> Work[list[OperationP
         elif has_learner:
             unfit = dict.fromkeys(filter(view.is_too_small, set(region.abandoned) - set(region.voters)), "is full")
             plan = _learner_plan(region, unfit | bad, stores)
-            plan = plan or _cleanup_plan(region, bad, voters_possible(view, settings))
+            plan = plan or _cleanup_plan(region, bad, stores, settings.replicas)
             plan = plan or _silent_learner_plan(region, stores)
         else:
             plan = _replacement_plan(region, bad, stores, weights, spread)
@@ -181,12 +181,19 @@ def possible_stores(
     return [store_id for store_id in possible if store_id not in region.stores and has_room(stores[store_id], region)]
 
 
-def _cleanup_plan(region: RegionView, bad: Mapping[StoreId, str], wanted: int) -> OperationPlan | None:
-    """Remove a learner that a lost operation has left behind, unless the region needs another voter."""
-    if not region.abandoned or len(region.voters) < wanted or not bad.keys().isdisjoint(region.voters):
+def _cleanup_plan(
+    region: RegionView, bad: Mapping[StoreId, str], stores: Mapping[StoreId, StoreView], replicas: int
+) -> OperationPlan | None:
+    """Remove a learner that a lost operation has left behind, unless the region can get another voter. The learner
+    would keep the region from being split."""
+    if not region.abandoned or not bad.keys().isdisjoint(region.voters):
         return None
-    why = f"the operation that added the learner on store {region.abandoned[0]} has ended"
-    return OperationPlan(OperationKind.REMOVE_PEER, region.id, (RemovePeer(region.abandoned[0]),), "repair", why)
+    live = {id_ for id_, store in stores.items() if is_fresh(store) and id_ not in bad}
+    if len(region.voters) < voters_wanted(len(live.union(region.voters)), replicas):
+        return None
+    learner = min(region.abandoned, key=lambda store_id: store_id in live)
+    why = f"the operation that added the learner on store {learner} has ended"
+    return OperationPlan(OperationKind.REMOVE_PEER, region.id, (RemovePeer(learner),), "repair", why)
 
 
 def _silent_learner_plan(region: RegionView, stores: Mapping[StoreId, StoreView]) -> OperationPlan | None:

@@ -5,8 +5,8 @@ they get replicas.
 
 - Replicas are only added, never removed.
 - The number of voters grows to the next odd number in one operation. Two voters survive no more failures than one, and
-  fail more often. So the new replicas first copy the data as learners and then become voters together. But a
-  store that is down delays nobody: its replica comes when it returns, and the data get their second replica now.
+  fail more often. So the new replicas first copy the data as learners and then become voters together. A store that
+  is down does not count, because it may never return.
 - A region whose replicas have just changed is left alone, because an administrator may be working on it.
 - An existing learner is promoted first. Such a learner remains when a change of group 0's leader interrupts an
   operation.
@@ -28,7 +28,6 @@ from nokv.control.schedulers.common import (
     can_change,
     has_replica,
     has_room,
-    is_fresh,
     pending_copies,
     spread_of,
     stores_to_vacate,
@@ -93,8 +92,8 @@ def next_voters(
     replicas: int,
     spread: Spread,
 ) -> list[StoreId]:
-    """The stores whose replicas become voters next, so that the number of voters is odd again, counting stores that
-    are down. Empty if there are too few stores."""
+    """The stores whose replicas become voters next, so that the number of voters is odd again. Empty if too few
+    stores accept a replica."""
     voters = region.voters
     begun = {
         id_
@@ -104,13 +103,8 @@ def next_voters(
     possible = [id_ for id_, store in stores.items() if id_ not in voters and (accepts_replicas(store) or id_ in begun)]
     possible = [id_ for id_ in possible if id_ in region.stores or has_room(stores[id_], region)]
     possible.sort(key=lambda id_: (weights[id_], id_))
-    down = [id_ for id_, store in stores.items() if id_ not in voters and _is_down(store)]
-    missing = voters_wanted(len(voters) + len(possible) + len(down), replicas) - len(voters)
-    count = min(missing, 1 + len(voters) % 2, len(possible))
+    missing = voters_wanted(len(voters) + len(possible), replicas) - len(voters)
+    count = min(missing, 1 + len(voters) % 2)
     learners = spread.choose(voters, [id_ for id_ in possible if id_ in region.stores], count)
     others = [id_ for id_ in possible if id_ not in region.stores]
     return learners + spread.choose([*voters, *learners], others, count - len(learners))
-
-
-def _is_down(store: StoreView) -> bool:
-    return not (is_fresh(store) or store.leaving)

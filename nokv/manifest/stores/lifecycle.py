@@ -12,7 +12,15 @@ from typing import Final
 
 from nokv.config import NodeConfig
 from nokv.control.cluster_view import kept_bytes_of
-from nokv.control.leader.voters import GroupZeroMembers, cause_of, next_steps, spread_voters, successor, surplus_voters
+from nokv.control.leader.voters import (
+    GroupZeroMembers,
+    MemberStep,
+    cause_of,
+    next_steps,
+    spread_voters,
+    successor,
+    surplus_voters,
+)
 from nokv.control.replicated.data_format import outdated_fault
 from nokv.control.replicated.state import ControlState
 from nokv.control.replicated.store_lifecycle import (
@@ -35,7 +43,7 @@ from nokv.proto.fixed_texts import RECOVER_REMEDY
 from nokv.proto.frame import Kind
 from nokv.proto.ids import ClusterId, StoreId
 from nokv.proto.region import PeerRole, Region
-from nokv.proto.replication.region_changes import PeerChange
+from nokv.proto.replication.region_changes import PeerChangeKind
 from nokv.proto.stores import (
     LOST_NONCE_PREFIX,
     ChangeStore,
@@ -103,7 +111,7 @@ class StoreLifecycle:
         self._since_ms: Final = now_ms
         self._may_join: Final = may_join
         self._attempts: Final = Attempts(journal, MEMBERS)
-        self._member_change: tuple[PeerChange, Attempt] | None = None
+        self._member_change: tuple[MemberStep, Attempt] | None = None
         """The change of group 0's members whose end is not logged yet."""
         self._next_step_ms = self._next_handover_ms = 0
         self._reverted_stores: set[StoreId] = set()
@@ -313,7 +321,7 @@ class StoreLifecycle:
                 commands.append(ChangeStore(store_id, StoreEvent.REMOVED))
         return commands
 
-    def member_step(self, now_ms: int) -> PeerChange | None:
+    def member_step(self, now_ms: int) -> MemberStep | None:
         """The next change of group 0's members, if this replica leads and one is due."""
         if not self._replica.serves_reads or self._replica.region.joint or now_ms < self._next_step_ms:
             return None
@@ -322,19 +330,28 @@ class StoreLifecycle:
         members = self._members(now_ms)
         answering = {peer.id for peer in members.region.peers if members.is_alive(peer.store_id)}
         for step in next_steps(members, voters_max=self._voters_max, gone_ms=gone_ms):
-            refused = change_fault(members.region, (step,), peers_max=STORES_MAX)
-            if refused is None and not quorum_fault(with_changes(members.region, (step,)), answering):
-                self._log_member_step(step, cause_of(step, members, gone_ms), now_ms)
-                return step
+            refused = change_fault(members.region, step, peers_max=STORES_MAX)
+            if refused is not None or quorum_fault(with_changes(members.region, step), answering):
+                continue
+            if self._promotes_silent_learner(step):
+                self._next_step_ms = now_ms  # a live learner responds within a tick
+                return None
+            self._log_member_step(step, cause_of(step, members, gone_ms), now_ms)
+            return step
         return None
 
-    def _log_member_step(self, step: PeerChange, cause: str, now_ms: int) -> None:
+    def _promotes_silent_learner(self, step: MemberStep) -> bool:
+        """Raft notices a dead learner within an election timeout, while its store counts as alive for some seconds."""
+        progress = self._replica.node.status().progress
+        return any(one.kind is PeerChangeKind.PROMOTE and not progress[one.peer_id].recent_active for one in step)
+
+    def _log_member_step(self, step: MemberStep, cause: str, now_ms: int) -> None:
         if self._member_change is not None:
             earlier, attempt = self._member_change
             if earlier == step:
                 return
             self._attempts.failed(attempt, "another change is more urgent; this change may still take effect")
-        attempt = self._attempts.begin(cause, now_ms, region=self._replica.region_id, change=describe_changes((step,)))
+        attempt = self._attempts.begin(cause, now_ms, region=self._replica.region_id, change=describe_changes(step))
         self._member_change = step, attempt
 
     def follow_members(self, now_ms: int) -> None:
@@ -343,7 +360,7 @@ class StoreLifecycle:
             return
         step, attempt = self._member_change
         region = self._replica.region
-        if not remaining_changes(region, (step,)):
+        if not remaining_changes(region, step) and not region.joint:
             self._attempts.done(attempt, now_ms, members=describe_members(region))
             self._member_change = None
         elif not self._replica.leads:

@@ -309,8 +309,8 @@ class MembershipChanges:
         return None
 
     def _learner_fault(self, replica: Replica, pending: _PendingChange, *, ticked: bool) -> Fault | None:
-        """The reason why a learner cannot be promoted yet: it lacks too many entries. None if the learner can be
-        promoted."""
+        """The reason why a learner cannot be promoted yet: it lacks too many entries, or does not respond. None if
+        the learner can be promoted."""
         progress = replica.node.status().progress
         for change in pending.request.changes:
             learner = replica.region.peer_on(change.store_id)
@@ -325,6 +325,9 @@ class MembershipChanges:
                 lacks = f"{missing} entries of the log" if match else "the region's data"
                 text = f"the replica on store {change.store_id} still lacks {lacks}"
                 return Fault(ChangeRefusalReason.NOT_CAUGHT_UP, text)
+            if one is None or not one.recent_active:
+                # A dead learner of an idle region lacks no entry. Its vote would only raise the quorum.
+                return Fault(ChangeRefusalReason.NOT_CAUGHT_UP, f"store {change.store_id} has not answered lately")
         return None
 
     def _with_peer_ids(self, replica: Replica, pending: _PendingChange) -> tuple[PeerChange, ...]:

@@ -562,22 +562,31 @@ def test_add_replicas_reaches_the_configured_number_or_an_odd_one(stores: int, r
     assert voter_counts(model) == {made}, "replicas are never removed"
 
 
-def test_a_joining_store_that_dies_during_its_copy_does_not_delay_the_other_voter() -> None:
+@pytest.mark.parametrize(("stores", "replicas", "made"), [(3, 3, 1), (4, 3, 3), (5, 5, 3), (3, 2, 2)])
+def test_a_store_that_is_down_does_not_count_when_voters_are_added(stores: int, replicas: int, made: int) -> None:
+    model = Model(1, stores=stores, regions=1, replicas=1)
+    dead = next(store for store in model.stores if model.regions[RegionId(1)].peer_on(store) is None)
+    model.stores[dead] = msgspec.structs.replace(model.stores[dead], age_ms=20_000)
+    settle(model, "repair", "add-replicas", replicas=replicas)
+    assert voter_counts(model) == {made}
+
+
+def test_a_region_keeps_one_voter_and_loses_its_learners_if_a_joining_store_dies_during_its_copy() -> None:
     model = Model(1, stores=3, regions=1, replicas=1)
-    region, settings = model.regions[RegionId(1)], ScheduleSection()
+    region = model.regions[RegionId(1)]
     alive, dead = (store for store in model.stores if region.peer_on(store) is None)
     learners = (Peer(PeerId(90 + store), store, PeerRole.LEARNER) for store in (alive, dead))
     model.regions[region.id] = msgspec.structs.replace(region, peers=(*region.peers, *learners))
     model.stores[dead] = msgspec.structs.replace(model.stores[dead], age_ms=20_000)
 
     assert step_fault(GiveVotes((alive, dead)), region.id, model.view()) == f"store {dead} sends no heartbeats"
-    settle(model, "repair", "add-replicas")
+    assert settle(model, "repair", "add-replicas") == []
 
     view = model.view()
-    assert set(view.regions[region.id].voters) == {region.peers[0].store_id, alive}
-    left = {region.id: msgspec.structs.replace(view.regions[region.id], abandoned=(dead,))}
-    (plan,) = finish(SCHEDULERS["repair"].plan(ClusterView(view.stores, left), settings))
-    assert plan.steps == (RemovePeer(dead),)
+    for abandoned in ((alive, dead), (alive,)):
+        left = {region.id: msgspec.structs.replace(view.regions[region.id], abandoned=abandoned)}
+        (plan,) = finish(SCHEDULERS["repair"].plan(ClusterView(view.stores, left), ScheduleSection()))
+        assert plan.steps == (RemovePeer(abandoned[-1]),)
 
 
 def test_a_removed_replica_is_not_added_again_for_an_even_number() -> None:

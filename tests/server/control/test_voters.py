@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from nokv.control.leader.voters import (
     CAUGHT_UP_ENTRIES,
     GroupZeroMembers,
+    MemberStep,
     control_voters_wanted,
     next_steps,
     spread_voters,
@@ -16,10 +17,10 @@ from nokv.control.leader.voters import (
 )
 from nokv.proto.ids import GROUP_ZERO, PeerId, StoreId
 from nokv.proto.region import FIRST_EPOCH, Peer, PeerRole, Region
-from nokv.proto.replication.region_changes import PeerChange, PeerChangeKind
+from nokv.proto.replication.region_changes import PeerChangeKind
 from nokv.proto.stores import StoreState
 from nokv.proto.vitals import ABSENT_MS
-from nokv.region.membership import with_changes
+from nokv.region.membership import with_changes, without_joint
 from nokv.region.spread import Spread
 from tests.server.control.builders import labelled
 
@@ -36,10 +37,10 @@ def members(
     return GroupZeroMembers(StoreId(1), zero, stores, silence_ms, matches, 1000)
 
 
-def step(group: GroupZeroMembers, *, voters_max: int = 5) -> tuple[PeerChangeKind, int] | None:
-    """The next membership change of group 0."""
-    change = next(next_steps(group, voters_max=voters_max, gone_ms=60_000), None)
-    return None if change is None else (change.kind, change.store_id)
+def step(group: GroupZeroMembers, *, voters_max: int = 5) -> tuple[int, ...] | None:
+    """The kind and the stores of the next membership change of group 0."""
+    changes = next(next_steps(group, voters_max=voters_max, gone_ms=60_000), None)
+    return None if changes is None else (changes[0].kind, *(change.store_id for change in changes))
 
 
 def zero(*stores: int, learners: tuple[int, ...] = ()) -> Region:
@@ -62,14 +63,18 @@ UP, LEAVING, OFFLINE = StoreState.UP, StoreState.LEAVING, StoreState.OFFLINE
         (members(zero(1, 2, 3), states={4: UP}, silent={4: ABSENT_MS}), None),
         (members(zero(1, 2, 3), states={4: OFFLINE}), None),
         (members(zero(1, 2, 3, learners=(4,))), None),
-        (members(zero(1, 2, 3, learners=(4, 5))), (PROMOTE, 4)),
+        (members(zero(1, 2, 3, learners=(4, 5))), (PROMOTE, 4, 5)),
         (members(zero(1, 2, 3, 4, learners=(5,))), (PROMOTE, 5)),
         (members(zero(1, 2, 3, 4, learners=(5,)), lag=CAUGHT_UP_ENTRIES + 1), None),
         (members(zero(1, 2, 3, 4, learners=(5,)), lag=1000), None),
         (members(zero(1, 2, 3, 4, learners=(5,)), states={5: LEAVING}), None),
         (members(zero(1, 2, 3, 4, learners=(5,)), silent={5: ABSENT_MS}), None),
         (members(zero(1, learners=(2,))), None),
-        (members(zero(1, learners=(2, 3))), (PROMOTE, 2)),
+        (members(zero(1, learners=(2, 3))), (PROMOTE, 2, 3)),
+        (members(zero(1, learners=(2, 3)), silent={2: ABSENT_MS}), None),
+        (members(zero(1, learners=(2, 3, 4)), silent={2: ABSENT_MS}), (PROMOTE, 3, 4)),
+        (replace(members(zero(1, learners=(2, 3))), labels=labelled("a b c")), (PROMOTE, 2, 3)),
+        (replace(members(zero(1, learners=(2, 3)), silent={2: ABSENT_MS}), labels=labelled("a b c")), None),
         (members(zero(1, learners=(2,)), states={1: LEAVING}), (PROMOTE, 2)),
         (members(zero(1, 2)), None),
         (members(zero(1, 2, 3), silent={3: 60_000}), None),
@@ -89,9 +94,7 @@ UP, LEAVING, OFFLINE = StoreState.UP, StoreState.LEAVING, StoreState.OFFLINE
         (members(zero(1, 2, 3), states={1: OFFLINE}), None),
     ],
 )
-def test_the_next_change_of_group_zeros_members(
-    group: GroupZeroMembers, expected: tuple[PeerChangeKind, int] | None
-) -> None:
+def test_the_next_change_of_group_zeros_members(group: GroupZeroMembers, expected: tuple[int, ...] | None) -> None:
     assert step(group) == expected
 
 
@@ -99,7 +102,7 @@ def test_a_change_that_is_impossible_does_not_block_others() -> None:
     """Store 2 has left, but its vote cannot be removed while store 3 is dead. A new store can still join and become a
     voter."""
     group = members(zero(1, 2, 3), states={2: OFFLINE, 4: UP}, silent={3: 100_000})
-    steps = [(one.kind, one.store_id) for one in next_steps(group, voters_max=5, gone_ms=60_000)]
+    steps = [(one.kind, one.store_id) for (one,) in next_steps(group, voters_max=5, gone_ms=60_000)]
     assert steps == [(DEMOTE, 2), (ADD, 4)]
 
 
@@ -121,8 +124,13 @@ def test_two_leaving_stores_do_not_transfer_the_leadership_back_and_forth() -> N
     assert successor(members(zero(1, 2), states={1: OFFLINE, 2: OFFLINE})) is None
 
 
+def after_step(group: Region, changes: MemberStep) -> Region:
+    after = with_changes(group, changes)
+    return without_joint(after) if after.joint else after
+
+
 def at_rest(start: Region, states: dict[int, StoreState], *, dead: set[int], voters_max: int = 5) -> Region:
-    """The members of group 0 after all changes. Each change affects at most one vote, and never that of the leader."""
+    """The members of group 0 after all changes. A change affects one vote or gives two, never that of the leader."""
     silent = {id_: ABSENT_MS for id_, one in states.items() if one is OFFLINE} | dict.fromkeys(dead, 60_000)
     now, steps = start, 0
     while True:
@@ -133,8 +141,8 @@ def at_rest(start: Region, states: dict[int, StoreState], *, dead: set[int], vot
         steps += 1
         assert steps < 40, "the votes still change after 40 steps"
         before = votes(now)
-        now = with_changes(now, (PeerChange(change.kind, change.store_id, PeerId(change.store_id)),))
-        assert len(before ^ votes(now)) <= 1 and 1 in votes(now)
+        now = after_step(now, change)
+        assert len(before - votes(now)) <= 1 and len(before ^ votes(now)) <= 2 and 1 in votes(now)
         assert all(peer.id == peer.store_id for peer in now.peers)
 
 
@@ -175,7 +183,7 @@ def test_the_voters_are_those_that_survive_the_most_failures(
     dead=st.sets(st.integers(2, 8), max_size=2),
     voters_max=st.integers(1, 5),
 )
-def test_changes_come_to_an_end_and_each_one_changes_at_most_one_vote(
+def test_changes_come_to_an_end_and_each_one_takes_at_most_one_vote(
     start: Region, states: dict[int, StoreState], dead: set[int], voters_max: int
 ) -> None:
     end = at_rest(start, states, dead=dead, voters_max=voters_max)
@@ -201,7 +209,7 @@ def settled(group: GroupZeroMembers) -> GroupZeroMembers:
         change = next(next_steps(group, voters_max=5, gone_ms=60_000), None)
         wanted = spread_voters(group, voters_max=5, gone_ms=60_000)
         if change is not None:
-            group = replace(group, region=with_changes(group.region, (change,)))
+            group = replace(group, region=after_step(group.region, change))
             assert len(group.voters) >= 3
         elif surplus_voters(group, wanted):
             group = replace(group, own=wanted[0])

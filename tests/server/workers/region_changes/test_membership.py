@@ -59,6 +59,19 @@ def test_a_new_learner_gets_a_snapshot_and_is_promoted() -> None:
     assert data_on(cluster, 4) == data_on(cluster, 1)
 
 
+def test_a_learner_that_has_died_after_its_copy_is_not_promoted() -> None:
+    cluster = member_cluster()
+    cluster.change((ADD, 4))
+    cluster.until(lambda: cluster.has_caught_up(4))
+    cluster.crash(4)
+    cluster.run(2500)
+    assert (
+        refusal_reason(cluster, cluster.request_change(cluster.leader(), (PROMOTE, 4)))
+        is ChangeRefusalReason.NOT_CAUGHT_UP
+    )
+    assert roles(cluster)[4] is PeerRole.LEARNER
+
+
 def test_a_change_is_refused_with_a_description_of_the_pending_one() -> None:
     cluster = member_cluster()
     leader = cluster.leader()

@@ -340,7 +340,7 @@ PURE = [
     "manifest.group_zero.scheduling",
     "manifest.group_zero.cluster_reader",
     "manifest.status",
-    "control.stores.heartbeats",
+    "control.stores.majority_clock",
     "manifest.group_zero.oracle",
     "manifest.stores.lifecycle",
     "recovery.control_plane",

@@ -110,22 +110,21 @@ have issued. The next leader begins at `unused_from` if `until` is still the `ts
 Clocks
 ------
 The order of timestamps needs no clock. The physical part of timestamps exists so that the age of a lock and the expiry
-of a value can be computed. The oracle has its own clock, which never goes back. The oracle's clock follows the median
-of the wall clocks of group 0's voters, which they send in their heartbeats (nokv.manifest.group_zero.oracle). If the
-oracle followed only the clock of its leader, one store with a clock two hours ahead would, on becoming the leader,
-expire all values that are due in the next two hours.
+of a value can be computed. The oracle has its own clock, which never goes back. It moves only by a monotonic clock, and
+by the time of the majority of group 0's voters (`stores.majority_clock`). If the oracle followed the wall clock of its
+leader, one store with a clock two hours ahead would expire all values that are due in the next two hours.
 
-- The median is ahead of the oracle: the oracle's clock jumps to it. The cluster may have been off for a month.
-- The median is behind, after a crash of the leader for example: the oracle's clock runs at half speed until the median
-  has caught up. The oracle's clock must not stand still. If the clock stood still, a quiet cluster would need hours to
-  use up the 16,384 timestamps of a millisecond, and until then no lock would expire.
+- The majority is ahead of the oracle: the oracle's clock jumps to its time. The cluster may have been off for a month.
+- The majority is behind, after a crash of the leader for example: the oracle's clock runs at half speed until the
+  majority has caught up. The oracle's clock must not stand still. If the clock stood still, a quiet cluster would need
+  hours to use up the 16,384 timestamps of a millisecond, and until then no lock would expire.
 - Too few clocks are known, because the leader has just started: the oracle waits for up to two heartbeats, and then
-  continues from its last window at normal speed. A new cluster starts with the clock of its leader.
+  continues from its last window at normal speed. A new cluster waits until it knows the majority's time.
 - Most clocks jump ahead by a year: the oracle follows, because this looks like a cluster that was off for a year.
   Values and locks that exist at that moment expire early, and transactions start again. Readings beyond the year 3084
   (PHYSICAL_MS_MAX) are not followed, because a single such reading could exhaust the 46 bits for ever.
 
-Jumps of the clocks are counted, and `status` and `doctor` name a node whose clock differs from the median.
+Jumps of the clocks are counted, and `status` and `doctor` name a node whose clock differs from the majority's time.
 
 TS_STEP: timestamps for one-phase commits
 -----------------------------------------
@@ -180,5 +179,5 @@ Modules
 - `planner`: the passes in which `schedulers` plan changes of regions from a `cluster_view`, to which `observations` add
   the past. `work` lets a pass pause.
 - `execution`: the operations that carry out the plans.
-- `stores`: the heartbeats, which every store receives.
+- `stores`: the heartbeats, which every store receives, and the time of the majority.
 """

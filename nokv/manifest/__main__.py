@@ -18,6 +18,7 @@ from nokv.access.rights import NO_RIGHTS
 from nokv.config import NodeConfig, client_addr, http_addr, peer_addr
 from nokv.control.leader.tso import Oracle
 from nokv.control.replicated.state import ControlSeedError
+from nokv.control.stores.majority_clock import MajorityClock
 from nokv.events import disks, processes
 from nokv.events.writer import log_event
 from nokv.manifest import bootstrap
@@ -123,7 +124,8 @@ def run(config: NodeConfig) -> bool:
     log_event(log, processes.STORE_OPENED, identity=started.identity.describe())
     incarnation = Incarnation(entropy.getrandbits(63))
     oracle = Oracle(window_ms=config.manifest.tso_window_ms, count_max=config.manifest.tso_count_max)
-    machine = ControlMachine(started.control, started.group_zero, oracle, incarnation, wall_ms)
+    clock = MajorityClock(started.identity.store_id, wall_ms, boot_ms)
+    machine = ControlMachine(started.control, started.group_zero, oracle, incarnation, clock)
     rng = Random(entropy.getrandbits(64))
     host = open_group_zero(
         config, opened.engine, opened.wal, machine, incarnation, clock_ms=boot_ms, rng=rng, joins=started.joins

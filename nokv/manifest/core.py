@@ -223,7 +223,7 @@ class ManifestCore:
             clock_ms,
             self._scheduler.note_timestamp_request,
         )
-        self._oracle_driver: Final = OracleDriver(self.store_id, machine, replica, self.heartbeats, self.host.touch)
+        self._oracle_driver: Final = OracleDriver(machine, replica, self.host.touch)
         self._clock_mark: Final = ClockMark(engine, state)
         self._safe_point: Final = SafePointDriver(
             config.gc, self.store_id, incarnation, state, machine.oracle, replica, workers=workers
@@ -308,6 +308,7 @@ class ManifestCore:
             processes=self.processes,
             status=self._status,
             heartbeats=self.heartbeats,
+            clock=self.machine.clock,
             safe_point=self._safe_point,
             usage=self._usage,
             store_lifecycle=self._store_lifecycle,
@@ -512,7 +513,7 @@ class ManifestCore:
         self._tick_format(now_ms)
         self._access.tick(now_ms)
         self.processes.set_freshness(self._access.freshness, self.host.effects)
-        self._oracle_driver.tick(wall_ms, now_ms)
+        self._oracle_driver.tick(now_ms)
         if not self.host.checkpoint.blocks_engine:
             self._clock_mark.tick(wall_ms, has_leader=bool(self._replica.leader))
         self._status.set_problems("oracle", self._oracle_driver.problems(self.host.config.manifest.tso_window_ms))
@@ -602,7 +603,7 @@ class ManifestCore:
             if self.repairs.decide(self.host.effects, now_ms):
                 self._heartbeat_sender.note_news()
             self._status.set_problems("repairs", self.repairs.problems)
-        if self._heartbeat_sender.has_news:
+        if self._heartbeat_sender.has_news or self.machine.clock.has_news:
             self._heartbeat_sender.send_news(now_ms)
         if self._reconcile_due and not self.host.checkpoint.blocks_engine:
             self._reconcile_due = False

@@ -15,6 +15,7 @@ class HeartbeatPart(TypedDict, total=False):
     echoes: tuple[tuple[StoreId, int, int], ...]
     rtt_us: tuple[tuple[StoreId, int], ...]
     wall_ms: int
+    wall_swing_ms: tuple[int, int]
     added_learners: tuple[tuple[RegionId, StoreId], ...]
     access_revision: int
     founding: FoundingReport

@@ -156,7 +156,7 @@ class StatusReporter:
         stores = self._processes.stores
         peers = [info.id for info in stores if info.id != self._store_id]
         seen = {store_id: self._heartbeats.store(store_id) for store_id in peers}
-        oracle = self._machine.oracle.statistics()
+        oracle = self._machine.oracle_statistics()
         return ClusterState(
             made_ms=now_ms,
             cluster_id=self._cluster_id,
@@ -194,5 +194,5 @@ class StatusReporter:
         replica = self._replica
         role = replica.node.basic_status().role.name.lower()
         leader = replica.not_leader().leader_store
-        oracle = self._machine.oracle.statistics()
+        oracle = self._machine.oracle_statistics()
         return GroupZeroStatus(role, leader, replica.term, oracle, self._safe_point.stats(), self._data_format.formats)

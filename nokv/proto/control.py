@@ -452,7 +452,7 @@ class StoreHeartbeat(Struct, array_like=True, frozen=True):
     nonce: bytes = b""
     """The nonce of the sender's data directory (see PeerHello)."""
     wall_ms: int = 0
-    """The sender's wall clock, milliseconds since 1970, or 0 if the sender does not report its clock."""
+    """The sender's wall clock, in milliseconds since 1970."""
     start: StoreStart = StoreStart()
     """The number and token of the sender's last start."""
     locations: tuple[StoreLocation, ...] = ()
@@ -472,6 +472,9 @@ class StoreHeartbeat(Struct, array_like=True, frozen=True):
     role_rates: tuple[tuple[str, int, float], ...] = ()
     """(role, index of a router, requests per second) for the roles whose rate is limited."""
     repairs: RepairNeeds = NO_NEEDS
+    wall_swing_ms: tuple[int, int] = (0, 0)
+    """The lowest and the highest setting of the wall clock since the previous heartbeat, relative to its present
+    setting."""
 
 
 STATUS_PAGE_PATH: Final = "/api/v1/self"

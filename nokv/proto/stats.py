@@ -218,9 +218,9 @@ class OracleStats(Struct, array_like=True, frozen=True, gc=False):
     `steps_back`, `jumps` and `refused_readings` count implausible readings of the wall clock; if they rise, check the
     node's time service. A *window* is a range of timestamps that the oracle reserves in group 0's log before it issues
     them. `foreign_windows` counts the leaderships that ended because another leader committed a window. `waits` counts
-    the requests that had to wait for a window. `ahead_ms` says how far the oracle is ahead of the corrected wall clock.
-    `wall_off_ms` says how far the node's wall clock is ahead of the median of all voters, negative if it is behind.
-    Followers measure `wall_off_ms` too.
+    the requests that had to wait for a window. `ahead_ms` says how far the oracle is ahead of the majority's time.
+    `wall_off_ms` says how far the node's wall clock is ahead of that time, negative if it is behind.
+    Followers count the steps and measure `wall_off_ms` too.
     """
 
     leading: bool = False

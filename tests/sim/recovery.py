@@ -50,6 +50,7 @@ from tests.sim.environment.memory_disk import MemoryDisk
 from tests.sim.environment.network import Cut
 from tests.sim.environment.node import MANIFEST, Interrupted, Node, OpenedPart
 from tests.sim.faults import FAULTS
+from tests.sim.faults.clock import has_stepped
 from tests.sim.faults.stores import add_store
 from tests.sim.options import MS, Options, draw, log_uniform
 from tests.sim.watch import Broken
@@ -306,7 +307,7 @@ class RecoveryWorld(World):
             for node in nodes:
                 node.clock.jump(-WRONG_CLOCK_MS)
         # No survivor can know how far the clocks of the lost nodes have jumped, so the operator must say it.
-        above = Ts(self.clients.last_ts if cluster.faults.get("jump") else 0)
+        above = Ts(self.clients.last_ts if has_stepped(cluster) else 0)
         try:
             plan = make_plan([self._survey(node) for node in nodes], above=above, secret=self._rng.randbytes(16))
         except RecoveryRefusedError as refusal:

@@ -161,7 +161,7 @@ def test_every_fault_is_left_out_of_half_of_the_seeds() -> None:
 def test_faults_are_chosen_by_group_and_name() -> None:
     """The option `--faults` uses `kinds_of`. Unknown names are refused."""
     assert kinds_of("all") == tuple(FAULTS)
-    assert set(kinds_of("clock")) == {"drift", "jump", "freeze"}
+    assert set(kinds_of("clock")) == {"drift", "jump", "freeze", "step", "steps-in-turns"}
     assert sorted(kinds_of("power-off,drift")) == ["drift", "power-off"]
     assert kinds_of("") == ()
     with pytest.raises(ValueError, match="nonsense"):

@@ -12,7 +12,7 @@
 nokv.testing.checkers checks the results that clients have seen.
 """
 
-from collections.abc import Container, Iterable
+from collections.abc import Callable, Container, Iterable
 from itertools import pairwise
 from typing import Final
 
@@ -68,6 +68,8 @@ class Watch:
         self._newest_applied: dict[int, int] = {}
         self._has_value_leases = False
         self.compared = 0
+        self.further_checks: Final[list[Callable[[LoopProcess], None]]] = []
+        """Functions that check a process after each of its passes."""
         cluster.net.on_peer_message = self._note_sent
         cluster.after_turn = self._note_turn
         for node in cluster.nodes.values():
@@ -77,6 +79,8 @@ class Watch:
     # ---- while it runs ---------------------------------------------------------------------------------------------
 
     def _note_turn(self, process: LoopProcess) -> None:
+        for check in self.further_checks:
+            check(process)
         seen_applied = process.seen_applied
         host = process.core.host
         self._has_value_leases |= isinstance(host, RegionHost) and bool(host.value_leases)

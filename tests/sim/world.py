@@ -30,9 +30,11 @@ from nokv.testing.checkers.history import History, Outcome, tally
 from nokv.testing.workloads.site import Workload
 from tests.sim.clients import Clients
 from tests.sim.cluster import Cluster
+from tests.sim.cluster_time import TimeCheck
 from tests.sim.contention import Contention
 from tests.sim.environment.loop import US_PER_S, VirtualLoop
 from tests.sim.environment.machine import simulated_machine
+from tests.sim.faults.clock import has_stepped
 from tests.sim.health import HealthCheck
 from tests.sim.impairments.kinds import PROBER
 from tests.sim.options import MS, Options, draw, make_workload
@@ -125,6 +127,7 @@ class World:
         self.cluster: Final = Cluster(options, self.loop, self.trace)
         self.watch: Final = Watch(self.cluster, self.compare_every_us)
         self.health: Final = HealthCheck(self.cluster, self.watch)
+        self.time: Final = TimeCheck(self.cluster, self.watch)
         self.history: Final = History()
         self.workload: Final = workload or make_workload(options)
         self.clients: Final = Clients(self.cluster, self.workload, self.history)
@@ -165,6 +168,8 @@ class World:
         self._wait_for_format()
         self._clients_began_us = loop.now_us
         self.clients.start()
+        if options.rates:
+            self.time.start(self.clients.operator)
         self._warm_up()
         self._run_faults()
         self.cluster.heal()
@@ -179,6 +184,7 @@ class World:
         if isinstance(self.workload, Contention):
             self._wait_for_progress(self.workload)
         loop.run_until_complete(self.clients.end_operations(), within_us=ENDS_WITHIN_US)
+        self.time.finish()
         self._wait_until_unlocked()
         loop.run_until_complete(self.clients.finish(), within_us=ENDS_WITHIN_US)
         self._wait_until_equal()
@@ -233,9 +239,7 @@ class World:
 
     def _wait_until_unlocked(self) -> None:
         """Wait until leaders have resolved the locks of killed clients, which no other client will find."""
-        slow = (
-            2 if self.cluster.faults["jump"] else 1
-        )  # the oracle's clock runs at half speed if most clocks were set back
+        slow = 2 if has_stepped(self.cluster) else 1  # the oracle runs at half speed if most clocks were set back
         until_us = self.loop.now_us + slow * UNLOCKED_WITHIN_US
         while (locks := self.watch.locks()) != []:
             if self.loop.now_us >= until_us:

@@ -7,13 +7,16 @@ issues timestamps below it without further entries.
 - Every timestamp lies in a window that this leader has committed in this term (ExtendTsoWindow). The leader begins
   above all timestamps that earlier leaders may have issued (`ControlState.tso_unused_from`).
 - Every proposed window ends above the windows of all earlier leaders (`ControlState.tso_ahead`).
-- Timestamps only rise and are multiples of TS_STEP, whatever the wall clock shows.
+- Timestamps only rise and are multiples of TS_STEP, whatever the wall clocks show.
+- The oracle's clock moves only by a monotonic clock and by the time of the majority of the voters (ClockReading).
 
 The docstring of `nokv.control` proves that this is safe when leaders change, and says which lease the caller needs.
 """
 
 from collections import deque
 from typing import Final
+
+from msgspec import Struct
 
 from nokv.proto.control import ExtendTsoWindow, TsoReply
 from nokv.proto.errors import InvalidArgument
@@ -26,10 +29,6 @@ leader changes."""
 
 TSO_COUNT_MAX: Final = 65_536
 """Maximum number of timestamps in one reply. These timestamps span 4 ms, which is much less than half a window."""
-
-JUMP_MS: Final = 5_000
-"""Maximum step between two readings of the wall clock. A larger step is an error of the clock, because the leader would
-have lost its lease if so much time had really passed."""
 
 WINDOW_RETRY_MS: Final = 2_000
 """Time after which an ExtendTsoWindow is proposed again if it has not been applied. Two committed proposals of the
@@ -45,7 +44,7 @@ has proposed more. A window that is forgotten and then committed is treated like
 safe, because the oracle then stops and starts again above the window."""
 
 PHYSICAL_MS_MAX: Final = 1 << 45
-"""Readings of the wall clock from this value on (year 3084) are ignored. This limit is half of the range of a
+"""Times from this value on (year 3084) are ignored. This limit is half of the range of a
 timestamp, so the oracle can always continue above every accepted reading."""
 
 TS_MAX: Final = ts_of(PHYSICAL_MS_MAX + (1 << 44))
@@ -56,8 +55,18 @@ _UNKNOWN: Final = Ts(0)
 assert (1 << TS_LOGICAL_BITS) % TS_STEP == 0, "a physical timestamp is a multiple of the step"
 
 
+class ClockReading(Struct, frozen=True, gc=False):
+    """A monotonic clock, and the time of the majority of the voters at the same moment, in milliseconds."""
+
+    monotonic_ms: int
+    earliest_ms: int | None = None
+    """The time since 1970 that a majority of the wall clocks has reached. None if too few clocks are known."""
+    latest_ms: int = PHYSICAL_MS_MAX
+    """The time that a majority of the wall clocks has not passed."""
+
+
 class Oracle:
-    """Issues timestamps while its replica leads group 0. The caller passes the wall clock, in milliseconds.
+    """Issues timestamps while its replica leads group 0. The caller passes the time.
 
     The caller proposes the result of `wanted_window` as an ExtendTsoWindow and reports whether the proposal was
     committed or dropped. The caller must call `wanted_window` in every tick, because the oracle measures time by these
@@ -88,22 +97,15 @@ class Oracle:
 
         # The oracle's clock, which only rises during a leadership
         self.clock_ms = 0
-        """The oracle's clock at the last reading of the wall clock. All later timestamps are at or
-        above this reading."""
-        self._wall_ms: int | None = None
+        """The oracle's clock at the last reading. All later timestamps are at or above this time."""
+        self._reading: ClockReading | None = None
         self._slew_rest_ms = 0
-
-        self.correction_ms: int | None = 0
-        """The median of the voters' wall clocks minus this store's wall clock; None if too few clocks are known."""
 
         self._grants = 0
         self._timestamps = 0
         self._windows = 0
         self._waits = 0
         self._foreign_windows = 0
-        self._steps_back = 0
-        self._jumps = 0
-        self._jump_ms_max = 0
         self._refused_readings = 0
 
     # ---- leadership -------------------------------------------------------------------------------------------------
@@ -125,7 +127,7 @@ class Oracle:
         self._requested_ms = None
         self._window_exhausted = False
         self.clock_ms = physical_ms(first)
-        self._wall_ms = None
+        self._reading = None
         self._slew_rest_ms = 0
 
     def stop(self) -> None:
@@ -147,14 +149,14 @@ class Oracle:
 
     # ---- windows ----------------------------------------------------------------------------------------------------
 
-    def wanted_window(self, now_physical_ms: int) -> Ts | None:
+    def wanted_window(self, reading: ClockReading) -> Ts | None:
         """The `until` to propose as an ExtendTsoWindow now, None if no window is needed.
 
         A new window is needed when less than half of the last window is left. So requests rarely wait for a commit.
         """
         if not self.leading:
             return None
-        self._read_clock(now_physical_ms)
+        self._read_clock(reading)
         if self._requested_ms is None:
             self._requested_ms = self.clock_ms
         if self.clock_ms - self._requested_ms >= IDLE_MS:
@@ -220,7 +222,7 @@ class Oracle:
             self.clock_ms = physical_ms(above) + 1
             self.advanced_to = ts_of(self.clock_ms)
 
-    def grant(self, now_physical_ms: int, count: int, origin: Ts = _UNKNOWN) -> TsoReply | None:
+    def grant(self, reading: ClockReading, count: int, origin: Ts = _UNKNOWN) -> TsoReply | None:
         """Issue up to `count` timestamps, which are all above every earlier one. None means that the request must wait
         for the next window.
 
@@ -234,7 +236,7 @@ class Oracle:
         assert self.leading
         assert count >= 1
         count = min(count, self._count_max)
-        self._read_clock(now_physical_ms)
+        self._read_clock(reading)
         self._requested_ms = self.clock_ms
         first = self._next_free()
         end = Ts(first + count * TS_STEP)
@@ -257,12 +259,8 @@ class Oracle:
             windows=self._windows,
             waits=self._waits,
             foreign_windows=self._foreign_windows,
-            steps_back=self._steps_back,
-            jumps=self._jumps,
-            jump_ms_max=self._jump_ms_max,
             refused_readings=self._refused_readings,
-            ahead_ms=0 if self._wall_ms is None else max(0, self.clock_ms - self._wall_ms - (self.correction_ms or 0)),
-            wall_off_ms=-(self.correction_ms or 0),
+            ahead_ms=0 if self._reading is None else max(0, self.clock_ms - self._reading.latest_ms),
         )
 
     # ---- the clock --------------------------------------------------------------------------------------------------
@@ -271,31 +269,19 @@ class Oracle:
         """The next timestamp to issue, which is above the last one and not below the oracle's clock."""
         return max(self._next, ts_of(self.clock_ms))
 
-    def _read_clock(self, now_physical_ms: int) -> None:
-        """Advance the oracle's clock. If the corrected wall clock is ahead, the oracle's clock is set to it. If the
-        wall clock is not ahead, the oracle's clock advances by half of the time that has passed.
-
-        While `correction_ms` is None, the wall clock only measures how much time has passed. The first leader of a
-        cluster is an exception, because it starts with its own wall clock.
-        """
-        corrected_ms = now_physical_ms + (self.correction_ms or 0)
-        if not 0 <= corrected_ms < PHYSICAL_MS_MAX:
+    def _read_clock(self, reading: ClockReading) -> None:
+        """Advance the oracle's clock by the monotonic time that has passed. The clock jumps to the majority's time if
+        it is behind, and runs at half speed while it is ahead."""
+        earliest_ms = reading.earliest_ms or 0
+        if not 0 <= earliest_ms < PHYSICAL_MS_MAX:
             self._refused_readings += 1
             return
-        passed_ms = 0 if self._wall_ms is None else now_physical_ms - self._wall_ms
-        self._wall_ms = now_physical_ms
-        if passed_ms < 0:
-            self._steps_back += 1
-            passed_ms = 0
-        elif passed_ms > JUMP_MS:
-            self._jumps += 1
-            self._jump_ms_max = max(self._jump_ms_max, passed_ms)
-            passed_ms = 0
-        if self.correction_ms is None and self.clock_ms:
-            corrected_ms = self.clock_ms + passed_ms
-        if corrected_ms >= self.clock_ms:
-            self.clock_ms = corrected_ms
+        passed_ms = 0 if self._reading is None else max(0, reading.monotonic_ms - self._reading.monotonic_ms)
+        self._reading = reading
+
+        if self.clock_ms + passed_ms <= reading.latest_ms:
+            self.clock_ms = max(self.clock_ms + passed_ms, earliest_ms)
             self._slew_rest_ms = 0
         else:
             whole_ms, self._slew_rest_ms = divmod(self._slew_rest_ms + passed_ms, 2)
-            self.clock_ms += whole_ms
+            self.clock_ms = max(self.clock_ms + whole_ms, reading.latest_ms)

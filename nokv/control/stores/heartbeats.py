@@ -122,17 +122,6 @@ class Heartbeats:
         serving = {store_id for store_id, workers in nodes.items() if all(one.state in SERVING for one in workers)}
         return {id_: space for id_, space in levels.items() if id_ in serving or space.level is Space.EXHAUSTED}
 
-    def clock_ms(self, store_id: StoreId, now_ms: int) -> int | None:
-        """The current time on a store's wall clock, computed from its last heartbeat. None if the store has sent no
-        heartbeat.
-
-        Even an old heartbeat counts. A correct clock stays correct, and each known clock helps to outvote wrong ones.
-        """
-        seen = self._stores.get(store_id)
-        if seen is None or not seen.heartbeat.wall_ms:
-            return None
-        return seen.heartbeat.wall_ms + now_ms - seen.seen_ms
-
     def prune(self, listed: Collection[object]) -> None:
         """Forget regions that no longer exist. `listed` has the ids of all existing regions."""
         if len(self._regions) > len(listed):

@@ -1,27 +1,25 @@
 """Drives the timestamp oracle: starts it when this replica leads group 0, proposes its windows, and sets its clock.
 
 If the oracle followed only the clock of its own store, a leader whose clock is hours ahead would at once expire all
-values that are due in those hours, and timestamps never go back. So the oracle follows the median clock of group 0's
-voters.
+values that are due in those hours, and timestamps never go back. So the oracle follows the majority of group 0's
+voters (nokv.control.stores.majority_clock).
 
 - The oracle runs only while this replica serves reads in its term. At each start, the oracle continues after the
   *windows* (reserved ranges of timestamps) that the replica has applied.
 - A leader that transfers its leadership or stops releases the unused rest of its window to the next leader. If the
   transfer fails, the oracle starts again.
-- A minority of wrong clocks, ahead or behind, has no effect. While some clocks are unknown, a clock that is behind can
-  slow the oracle down, but the oracle never follows a wrong clock that is ahead.
+- The first leader of a cluster issues no timestamp before it knows the majority's time.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import Final
 
-from nokv.control.stores.heartbeats import Heartbeats
+from nokv.control.leader.tso import ClockReading
 from nokv.manifest.group_zero.state_machine import ControlMachine
 from nokv.manifest.heartbeat_parts import HeartbeatPart
 from nokv.proto import control
 from nokv.proto.frame import encode_body
-from nokv.proto.ids import StoreId, Term, ts_of
-from nokv.proto.region import PeerRole
+from nokv.proto.ids import Term, ts_of
 from nokv.proto.stats import ORACLE_CLOCK, Problem
 from nokv.workers.replica.replica import Replica
 
@@ -29,6 +27,9 @@ CLOCKS_TIMEOUT_MS: Final = 2000
 """How long a new leader waits until enough clocks are known: two heartbeats. Usually the clocks are known before the
 election. If all stores have just started, an oracle that did not wait would begin with the time at which the cluster
 was stopped."""
+
+UNCERTAINTY_MS_MAX: Final = 1000
+"""A new leader also waits for further clocks if the known ones leave more doubt about the majority's time."""
 
 RELEASE_TIMEOUT_MS: Final = 500
 """How long a stopping leader waits for the commit of the entry that releases its window. Without a quorum, the commit
@@ -40,23 +41,13 @@ of a leader puts the oracle up to one window ahead, but the clocks catch up with
 
 
 class OracleDriver:
-    """Connects the oracle with this node's replica of group 0. Times are monotonic milliseconds, `wall_ms` is since
-    1970."""
+    """Connects the oracle with this node's replica of group 0. Times are monotonic milliseconds."""
 
-    def __init__(
-        self,
-        store_id: StoreId,
-        machine: ControlMachine,
-        replica: Replica,
-        heartbeats: Heartbeats,
-        touch: Callable[[Replica], None],
-    ) -> None:
+    def __init__(self, machine: ControlMachine, replica: Replica, touch: Callable[[Replica], None]) -> None:
         """`touch` is ReplicaHost.touch."""
-        self._store_id: Final = store_id
         self._machine: Final = machine
         self._oracle: Final = machine.oracle
         self._replica: Final = replica
-        self._heartbeats: Final = heartbeats
         self._touch: Final = touch
 
         self.has_deferred_window = False
@@ -65,15 +56,15 @@ class OracleDriver:
         self._not_leading_ms = 0  # the last time at which the replica did not serve reads
         self._stop_by_ms: int | None = None  # set when the process is about to end
 
-    def tick(self, wall_ms: int, now_ms: int) -> None:
-        """Correct the clock of the oracle. Called every `raft.tick_ms`."""
-        median_clock_ms = self._median_clock_ms(wall_ms, now_ms)
-        self._oracle.correction_ms = None if median_clock_ms is None else median_clock_ms - wall_ms
+    def tick(self, now_ms: int) -> None:
+        """Let the time of the oracle pass. Called every `raft.tick_ms`."""
+        self._machine.clock.watch_own_clock()
         self.update(now_ms)
 
     def heartbeat_part(self, now_ms: int) -> HeartbeatPart:
         """See HeartbeatSource."""
-        return HeartbeatPart(wall_ms=self._machine.wall_ms())
+        wall_ms, swing_ms = self._machine.clock.report()
+        return HeartbeatPart(wall_ms=wall_ms, wall_swing_ms=swing_ms)
 
     def finish(self, now_ms: int) -> bool:
         """Stop the oracle for ever and release its window. Returns whether the process may end."""
@@ -91,6 +82,7 @@ class OracleDriver:
         """
         replica = self._replica
         oracle = self._oracle
+        reading = self._machine.read_clock()
         self.has_deferred_window = False
         if not replica.serves_reads:
             oracle.stop()
@@ -103,10 +95,10 @@ class OracleDriver:
         if not oracle.leading:
             if self._machine.is_releasing or self._stop_by_ms is not None or replica.node.is_transferring:
                 return
-            if oracle.correction_ms is None and now_ms - self._not_leading_ms < CLOCKS_TIMEOUT_MS:
+            if self._waits_for_clocks(reading, now_ms):
                 return
             oracle.lead(self._machine.state.tso_ahead, self._machine.state.tso_unused_from)
-        until = oracle.wanted_window(self._machine.wall_ms())
+        until = oracle.wanted_window(reading)
         if until is not None:
             origin = oracle.advanced_to if self._machine.state.tso_ahead else ts_of(oracle.clock_ms)
             if not replica.propose_control(encode_body(control.ExtendTsoWindow(until, origin=origin)), None):
@@ -130,11 +122,12 @@ class OracleDriver:
         )
         return [Problem(ORACLE_CLOCK, cause, remedy)]
 
-    def _median_clock_ms(self, wall_ms: int, now_ms: int) -> int | None:
-        """The median of the voters' clocks, as far as they are known now."""
-        voters = [peer.store_id for peer in self._replica.region.peers if peer.role is not PeerRole.LEARNER]
-        clocks = [wall_ms if voter == self._store_id else self._heartbeats.clock_ms(voter, now_ms) for voter in voters]
-        return median_clock_ms([clock_ms for clock_ms in clocks if clock_ms is not None], len(voters))
+    def _waits_for_clocks(self, reading: ClockReading, now_ms: int) -> bool:
+        """Whether the oracle should not start yet, because it knows too little about the majority's time."""
+        has_time_left = now_ms - self._not_leading_ms < CLOCKS_TIMEOUT_MS
+        if reading.earliest_ms is None:
+            return has_time_left or not self._machine.state.tso_ahead
+        return has_time_left and reading.latest_ms - reading.earliest_ms > UNCERTAINTY_MS_MAX
 
 
 def _span(ms: int) -> str:
@@ -143,17 +136,3 @@ def _span(ms: int) -> str:
         if ms >= 2 * unit_ms:
             return f"{round(ms / unit_ms)} {unit}"
     return f"{round(ms / 1000)} seconds"
-
-
-def median_clock_ms(known_ms: Iterable[int], voters: int) -> int | None:
-    """The cluster's time according to the known clocks of the voters. None unless a majority of the clocks is known.
-
-    The result is the median, or the lower of the two middle clocks. With some clocks unknown, the clocks from the
-    median upwards may be only a minority of all voters, and so may all be wrong. In that case a lower clock is used,
-    because timestamps that are too high cannot be taken back.
-    """
-    clocks_ms = sorted(known_ms)
-    if 2 * len(clocks_ms) <= voters:
-        return None
-    wrong_max = (voters - 1) // 2
-    return min(clocks_ms[(len(clocks_ms) - 1) // 2], clocks_ms[-1 - wrong_max])

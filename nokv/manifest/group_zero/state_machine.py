@@ -8,15 +8,17 @@ from typing import Final
 
 import msgspec
 
-from nokv.control.leader.tso import Oracle
+from nokv.control.leader.tso import ClockReading, Oracle
 from nokv.control.replicated.state import ControlReply, ControlState, Refusal, decode_command
+from nokv.control.stores.majority_clock import MajorityClock
 from nokv.proto.control import ExtendTsoWindow, TsoRequest
 from nokv.proto.errors import SnapshotTooOld, encode_error
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import Incarnation, RegionId
-from nokv.proto.region import Region
+from nokv.proto.region import PeerRole, Region
 from nokv.proto.replication.command import CONTROL, ORIGIN_BYTES, EntryError, Origin
 from nokv.proto.replication.region_changes import CommitMerge
+from nokv.proto.stats import OracleStats
 from nokv.proto.stores import DecommissionReply, JoinReply, StoreInfo, StoreRecord
 from nokv.runtime.fault_sites import site
 from nokv.workers.state.state_machine import Result
@@ -28,16 +30,15 @@ class ControlMachine:
     needs_timestamp_floor: Final = False
 
     def __init__(
-        self, state: ControlState, region: Region, oracle: Oracle, incarnation: Incarnation, wall_ms: Callable[[], int]
+        self, state: ControlState, region: Region, oracle: Oracle, incarnation: Incarnation, clock: MajorityClock
     ) -> None:
-        """`wall_ms` reads the wall clock. The clock is read each time that timestamps are issued, so that a timestamp
-        is not older than its request."""
         self.state: Final = state
         self.oracle: Final = oracle
         self._incarnation: Final = incarnation
-        self.wall_ms: Final = wall_ms
+        self.clock: Final = clock
 
         self.region = region
+        self._clock_region: Region | None = None  # the region whose voters the clock has
         self.split_off: tuple[Region, ...] = ()
         self.merged_region = RegionId(0)
         self.is_releasing = False
@@ -114,4 +115,24 @@ class ControlMachine:
             return None
         if request.above:
             self.oracle.advance(request.above)
-        return self.oracle.grant(self.wall_ms(), request.count, self.state.tso_origin)
+        return self.oracle.grant(self.read_clock(), request.count, self.state.tso_origin)
+
+    def read_clock(self) -> ClockReading:
+        """The time of the present voters. It is read for each grant, so that a timestamp is not older than its
+        request."""
+        if self.region is not self._clock_region:
+            self._clock_region = self.region
+            voters = [peer.store_id for peer in self.region.peers if peer.role is not PeerRole.LEARNER]
+            self.clock.set_voters(frozenset(voters))
+        return self.clock.read()
+
+    def oracle_statistics(self) -> OracleStats:
+        """The counters of the oracle and of this node's wall clock."""
+        clock = self.clock
+        return msgspec.structs.replace(
+            self.oracle.statistics(),
+            steps_back=clock.steps_back,
+            jumps=clock.jumps,
+            jump_ms_max=clock.jump_ms_max,
+            wall_off_ms=clock.wall_off_ms,
+        )

@@ -17,6 +17,7 @@ from nokv.config import labels_of
 from nokv.control.replicated.state import ControlState
 from nokv.control.stores.change_detector import ChangeDetector
 from nokv.control.stores.heartbeats import HeartbeatDelta, Heartbeats, RoundTrips
+from nokv.control.stores.majority_clock import MajorityClock
 from nokv.manifest.group_zero.data_format import FormatDriver
 from nokv.manifest.group_zero.proposals import ControlProposals
 from nokv.manifest.group_zero.safe_point import SafePointDriver
@@ -54,6 +55,7 @@ class HeartbeatRecorder:
         processes: Processes,
         status: NodeStatusBoard,
         heartbeats: Heartbeats,
+        clock: MajorityClock,
         safe_point: SafePointDriver,
         usage: UsageBoard,
         store_lifecycle: StoreLifecycle,
@@ -67,6 +69,7 @@ class HeartbeatRecorder:
         self._processes: Final = processes
         self._status: Final = status
         self._heartbeats: Final = heartbeats
+        self._clock: Final = clock
         self._safe_point: Final = safe_point
         self._usage: Final = usage
         self._store_lifecycle: Final = store_lifecycle
@@ -92,6 +95,7 @@ class HeartbeatRecorder:
     def record(self, heartbeat: control.StoreHeartbeat, now_ms: int) -> None:
         """Record a complete heartbeat. The leader of group 0 also proposes the new information in the heartbeat."""
         self._heartbeats.record(heartbeat, now_ms)
+        self._clock.record(heartbeat)
         if self._usage.has_news(heartbeat.store.id, heartbeat.role_rates):
             self._update_usage(now_ms)
         degraded_disks = self._heartbeats.degraded_disks()
@@ -212,7 +216,7 @@ class HeartbeatSender:
         return True
 
     def send_news(self, now_ms: int) -> None:
-        """Send an early heartbeat if the last heartbeat is at least HEARTBEAT_MS_MIN old. REQUIRES: `has_news`."""
+        """Send an early heartbeat if the last heartbeat is at least HEARTBEAT_MS_MIN old."""
         if now_ms - self._sent_ms >= HEARTBEAT_MS_MIN:
             self._send(now_ms)
 

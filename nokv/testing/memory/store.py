@@ -16,7 +16,7 @@ from typing import Final
 import msgspec
 
 from nokv.client.expiry_clock import ExpiryClock
-from nokv.control.leader.tso import Oracle
+from nokv.control.leader.tso import ClockReading, Oracle
 from nokv.proto import kv
 from nokv.proto.access import AccessPolicy, AccessReply
 from nokv.proto.control import (
@@ -49,6 +49,7 @@ from nokv.proto.stats import NodeStatus, OracleStats, RouterStats
 from nokv.proto.waiting.changes import AwaitChangeReply, decode_await
 from nokv.region.presplit import split_keys
 from nokv.storage.memory_engine import MemoryEngine
+from nokv.system.clocks import boot_ms
 from nokv.testing.memory.leader import Leader
 
 ADDRESS: Final = "memory:6658"
@@ -252,12 +253,13 @@ class MemoryStore:
             self._oracle.advance(request.above)
             self._origin = max(self._origin, self._oracle.advanced_to)
         now_ms = round(self._clock() * 1000)  # rounding of float seconds may lose a millisecond
-        reply = self._oracle.grant(now_ms, request.count)
+        reading = ClockReading(now_ms if self.expiry_clock.is_manual else boot_ms(), now_ms, now_ms)
+        reply = self._oracle.grant(reading, request.count)
         if reply is None:
-            until = self._oracle.wanted_window(now_ms)
+            until = self._oracle.wanted_window(reading)
             assert until is not None, "less than half of the window was left"
             self._oracle.window_committed(until)
-            reply = self._oracle.grant(now_ms, request.count)
+            reply = self._oracle.grant(reading, request.count)
             assert reply is not None, "every grant fits into the window just committed"
         self._origin = min(self._origin, reply.first)  # the clock may go back before the first timestamp
         return TsoReply(reply.first, reply.count, reply.step, self._origin)

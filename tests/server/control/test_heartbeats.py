@@ -45,15 +45,6 @@ def test_a_delayed_heartbeat_is_outdated_if_its_clock_is_that_of_the_last_one(in
     assert not heartbeats.is_outdated(replace(other, sent_us=3000))
 
 
-def test_the_clock_of_a_store_is_computed_from_its_last_heartbeat() -> None:
-    heartbeats = Heartbeats()
-    assert heartbeats.clock_ms(S1, 100) is None
-    heartbeats.record(heartbeat(1), 100)
-    assert heartbeats.clock_ms(S1, 100) is None, "stores of an older version do not send their clock"
-    heartbeats.record(replace(heartbeat(1), wall_ms=5_000_000), 200)
-    assert heartbeats.clock_ms(S1, 90_200) == 5_090_000
-
-
 def test_a_new_incarnation_counts_as_a_restart() -> None:
     heartbeats = Heartbeats()
     heartbeats.record(heartbeat(1), 100)

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from nokv.control.leader.tso import TS_MAX, Oracle
+from nokv.control.leader.tso import TS_MAX, ClockReading, Oracle
 from nokv.control.replicated.allocator import IDS_COUNT_MAX
 from nokv.control.replicated.state import ControlSeedError, ControlState, decode_command, read_regions
 from nokv.proto.control import AllocIds, AllocIdsReply, ControlCommand, ExtendTsoWindow, PutRegion, PutStore, StoreInfo
@@ -246,13 +246,13 @@ def test_after_a_restart_the_oracle_issues_above_everything_before() -> None:
         state = ControlState(engine)
         oracle = Oracle()
         oracle.lead(state.tso_ahead)
-        until = oracle.wanted_window(now_ms)
+        until = oracle.wanted_window(ClockReading(0, now_ms, now_ms))
         assert until is not None
         state.apply(ExtendTsoWindow(until))
         engine.checkpoint()
         oracle.window_committed(until)
         for _ in range(3):
-            reply = oracle.grant(now_ms, 2)
+            reply = oracle.grant(ClockReading(0, now_ms, now_ms), 2)
             assert reply is not None
             issued += [reply.first, reply.first + reply.step]
         engine.crash()

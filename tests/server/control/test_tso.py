@@ -11,11 +11,11 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 
 from nokv.control.leader.tso import (
     IDLE_MS,
-    JUMP_MS,
     PHYSICAL_MS_MAX,
     TSO_COUNT_MAX,
     TSO_WINDOW_MS,
     WINDOW_RETRY_MS,
+    ClockReading,
     Oracle,
 )
 from nokv.proto.control import TsoReply
@@ -27,9 +27,14 @@ YEAR_MS = 365 * 24 * 3600 * 1000
 PER_MS = (1 << TS_LOGICAL_BITS) // TS_STEP
 
 
+def at(time_ms: int) -> ClockReading:
+    """A reading with this time of the majority. The monotonic clock advances when that time does."""
+    return ClockReading(time_ms, time_ms, time_ms)
+
+
 def issue_timestamps(oracle: Oracle, now_ms: int, count: int = 1) -> range:
     """The timestamps in a reply of the oracle. The test fails if the request had to wait."""
-    reply = oracle.grant(now_ms, count)
+    reply = oracle.grant(at(now_ms), count)
     assert reply is not None
     assert reply.count == count
     return range(reply.first, reply.first + count * reply.step, reply.step)
@@ -39,7 +44,7 @@ def leader(now_ms: int = NOW_MS, ahead_until: int = 0, **options: int) -> Oracle
     """An oracle that leads and has its first window."""
     oracle = Oracle(**options)
     oracle.lead(Ts(ahead_until))
-    until = oracle.wanted_window(now_ms)
+    until = oracle.wanted_window(at(now_ms))
     assert until is not None
     oracle.window_committed(until)
     return oracle
@@ -51,10 +56,10 @@ def leader(now_ms: int = NOW_MS, ahead_until: int = 0, **options: int) -> Oracle
 def test_nothing_is_issued_before_a_new_leader_has_committed_a_window() -> None:
     oracle = Oracle()
     oracle.lead(ts_of(NOW_MS + 10_000))
-    assert oracle.grant(NOW_MS, 1) is None
-    until = oracle.wanted_window(NOW_MS)
+    assert oracle.grant(at(NOW_MS), 1) is None
+    until = oracle.wanted_window(at(NOW_MS))
     assert until is not None
-    assert oracle.grant(NOW_MS, 1) is None
+    assert oracle.grant(at(NOW_MS), 1) is None
     oracle.window_committed(until)
     assert issue_timestamps(oracle, NOW_MS)[0] >= ts_of(NOW_MS + 10_000)
 
@@ -72,7 +77,7 @@ def test_the_first_timestamp_is_rounded_up_to_a_multiple_of_the_step() -> None:
 def test_a_window_is_used_to_its_end_and_not_beyond() -> None:
     oracle = leader(window_ms=4, count_max=PER_MS)
     issued: list[int] = []
-    while (reply := oracle.grant(NOW_MS, PER_MS)) is not None:
+    while (reply := oracle.grant(at(NOW_MS), PER_MS)) is not None:
         issued += range(reply.first, reply.first + reply.count * reply.step, reply.step)
     assert len(issued) == 5 * PER_MS
     assert issued[-1] + TS_STEP == ts_of(NOW_MS + 5)
@@ -81,44 +86,44 @@ def test_a_window_is_used_to_its_end_and_not_beyond() -> None:
 
 def test_the_next_window_is_proposed_once_when_less_than_half_is_left() -> None:
     oracle = leader()
-    assert oracle.wanted_window(NOW_MS + TSO_WINDOW_MS // 2 - 10) is None
-    until = oracle.wanted_window(NOW_MS + TSO_WINDOW_MS // 2 + 10)
+    assert oracle.wanted_window(at(NOW_MS + TSO_WINDOW_MS // 2 - 10)) is None
+    until = oracle.wanted_window(at(NOW_MS + TSO_WINDOW_MS // 2 + 10))
     assert until is not None
     assert until >= ts_of(NOW_MS + TSO_WINDOW_MS // 2 + 10 + TSO_WINDOW_MS)
-    assert oracle.wanted_window(NOW_MS + TSO_WINDOW_MS // 2 + 20) is None
+    assert oracle.wanted_window(at(NOW_MS + TSO_WINDOW_MS // 2 + 20)) is None
     assert issue_timestamps(oracle, NOW_MS + TSO_WINDOW_MS // 2 + 20)  # the old window is still valid
     oracle.window_committed(until)
-    assert oracle.wanted_window(NOW_MS + TSO_WINDOW_MS // 2 + 30) is None
+    assert oracle.wanted_window(at(NOW_MS + TSO_WINDOW_MS // 2 + 30)) is None
 
 
 def test_a_dropped_proposal_is_repeated_at_once_and_a_lost_one_after_a_while() -> None:
     oracle = Oracle()
     oracle.lead(Ts(0))
-    first = oracle.wanted_window(NOW_MS)
+    first = oracle.wanted_window(at(NOW_MS))
     assert first is not None
-    assert oracle.wanted_window(NOW_MS + 1) is None
+    assert oracle.wanted_window(at(NOW_MS + 1)) is None
     oracle.window_dropped()
-    again = oracle.wanted_window(NOW_MS + 2)
+    again = oracle.wanted_window(at(NOW_MS + 2))
     assert again is not None
     assert again > first
-    assert oracle.wanted_window(NOW_MS + 3) is None
-    assert oracle.wanted_window(NOW_MS + 2 + WINDOW_RETRY_MS) is not None
+    assert oracle.wanted_window(at(NOW_MS + 3)) is None
+    assert oracle.wanted_window(at(NOW_MS + 2 + WINDOW_RETRY_MS)) is not None
 
 
 def test_a_new_leadership_does_not_wait_for_an_old_proposal() -> None:
     oracle = Oracle()
     oracle.lead(Ts(0))
-    assert oracle.wanted_window(NOW_MS) is not None
+    assert oracle.wanted_window(at(NOW_MS)) is not None
     oracle.stop()
     oracle.lead(Ts(0))
-    assert oracle.wanted_window(NOW_MS + 1) is not None
+    assert oracle.wanted_window(at(NOW_MS + 1)) is not None
 
 
 def test_many_requests_use_up_a_window_before_its_time() -> None:
     oracle = leader()
     for _ in range(TSO_WINDOW_MS * PER_MS // TSO_COUNT_MAX * 6 // 10):
         issue_timestamps(oracle, NOW_MS, TSO_COUNT_MAX)
-    until = oracle.wanted_window(NOW_MS)
+    until = oracle.wanted_window(at(NOW_MS))
     assert until is not None
     assert until > ts_of(NOW_MS + TSO_WINDOW_MS)
 
@@ -128,14 +133,14 @@ def test_an_idle_oracle_proposes_no_window() -> None:
     commit."""
     oracle = leader()
     later_ms = NOW_MS + IDLE_MS - 1
-    until = oracle.wanted_window(later_ms)
+    until = oracle.wanted_window(at(later_ms))
     assert until is not None
     oracle.window_committed(until)
-    assert [oracle.wanted_window(later_ms + step_ms) for step_ms in range(1, 60_000, 100)] == [None] * 600
+    assert [oracle.wanted_window(at(later_ms + step_ms)) for step_ms in range(1, 60_000, 100)] == [None] * 600
     assert not oracle.has_waiting_request
-    assert oracle.grant(later_ms + 60_000, 1) is None
+    assert oracle.grant(at(later_ms + 60_000), 1) is None
     assert oracle.has_waiting_request
-    until = oracle.wanted_window(later_ms + 60_000)
+    until = oracle.wanted_window(at(later_ms + 60_000))
     assert until is not None
     assert not oracle.has_waiting_request, "the window for the waiting request was already proposed"
     oracle.window_committed(until)
@@ -146,12 +151,12 @@ def test_an_idle_oracle_proposes_no_window() -> None:
 def test_a_window_that_is_committed_after_the_leadership_is_not_used() -> None:
     oracle = Oracle()
     oracle.lead(Ts(0))
-    until = oracle.wanted_window(NOW_MS)
+    until = oracle.wanted_window(at(NOW_MS))
     assert until is not None
     oracle.stop()
     oracle.window_committed(until)
     oracle.lead(until)
-    assert oracle.grant(NOW_MS, 1) is None
+    assert oracle.grant(at(NOW_MS), 1) is None
     assert oracle.statistics().windows == 0
 
 
@@ -164,8 +169,8 @@ def test_the_window_of_another_leader_stops_the_oracle() -> None:
     assert not oracle.leading
     assert oracle.statistics().foreign_windows == 1
     oracle.lead(of_second)
-    assert oracle.grant(NOW_MS, 1) is None
-    until = oracle.wanted_window(NOW_MS)
+    assert oracle.grant(at(NOW_MS), 1) is None
+    until = oracle.wanted_window(at(NOW_MS))
     assert until is not None
     oracle.window_committed(until)
     assert issue_timestamps(oracle, NOW_MS)[0] >= of_second > of_first
@@ -174,7 +179,7 @@ def test_the_window_of_another_leader_stops_the_oracle() -> None:
 def test_an_oracle_recognises_all_of_its_proposed_windows() -> None:
     oracle = Oracle()
     oracle.lead(Ts(0))
-    proposed = [oracle.wanted_window(NOW_MS + at * WINDOW_RETRY_MS) for at in range(5)]
+    proposed = [oracle.wanted_window(at(NOW_MS + retry * WINDOW_RETRY_MS)) for retry in range(5)]
     for until in proposed:
         assert until is not None
         oracle.window_committed(until)
@@ -185,10 +190,10 @@ def test_an_oracle_recognises_all_of_its_proposed_windows() -> None:
 def test_with_a_stopped_clock_the_same_window_is_proposed_again() -> None:
     oracle = Oracle()
     oracle.lead(ts_of(NOW_MS))
-    first = oracle.wanted_window(NOW_MS - 1)
-    assert oracle.wanted_window(NOW_MS - 1) is None
+    first = oracle.wanted_window(at(NOW_MS - 1))
+    assert oracle.wanted_window(at(NOW_MS - 1)) is None
     oracle.window_dropped()
-    assert oracle.wanted_window(NOW_MS - 1) == first
+    assert oracle.wanted_window(at(NOW_MS - 1)) == first
     assert first is not None
     oracle.window_committed(first)
     assert oracle.leading
@@ -198,7 +203,7 @@ def test_a_stopped_oracle_proposes_no_window() -> None:
     oracle = leader()
     oracle.stop()
     assert not oracle.leading
-    assert oracle.wanted_window(NOW_MS + 100_000) is None
+    assert oracle.wanted_window(at(NOW_MS + 100_000)) is None
 
 
 def test_a_lower_window_does_not_shrink_the_present_one() -> None:
@@ -223,7 +228,7 @@ def test_a_request_for_too_many_timestamps_gets_the_maximum() -> None:
     oracle = leader(count_max=10)
     assert oracle.refusal(0) == InvalidArgument("count", "0 is below 1")
     assert oracle.refusal(11) is None
-    assert oracle.grant(NOW_MS, 11) == TsoReply(ts_of(NOW_MS), 10, TS_STEP)
+    assert oracle.grant(at(NOW_MS), 11) == TsoReply(ts_of(NOW_MS), 10, TS_STEP)
     assert issue_timestamps(oracle, NOW_MS)[0] == ts_of(NOW_MS) + 10 * TS_STEP
 
 
@@ -239,7 +244,7 @@ def run(oracle: Oracle, wall_ms: int, *, steps: int, step_ms: int) -> list[int]:
     """Advance the wall clock evenly. Each step has a request and, if needed, a new window."""
     issued = []
     for _ in range(steps):
-        until = oracle.wanted_window(wall_ms)
+        until = oracle.wanted_window(at(wall_ms))
         if until is not None:
             oracle.window_committed(until)
         issued.append(issue_timestamps(oracle, wall_ms)[0])
@@ -259,7 +264,6 @@ def test_after_a_clock_was_set_back_the_oracle_runs_at_half_speed() -> None:
     assert before < behind[0]
     assert is_rising(behind)
     assert physical_ms(Ts(behind[-1])) == NOW_MS + 100 * 100 // 2  # at half speed, 10 s are 5 s
-    assert oracle.statistics().steps_back == 1
     assert oracle.statistics().ahead_ms == 5_000
     caught_up = run(oracle, wall_ms + 101 * 100, steps=101, step_ms=100)
     assert is_rising(behind + caught_up)
@@ -278,29 +282,24 @@ def test_a_jump_ahead_is_followed_and_corrected_at_half_speed() -> None:
     oracle = leader()
     issue_timestamps(oracle, NOW_MS)
     future_ms = NOW_MS + YEAR_MS
-    assert oracle.grant(future_ms, 1) is None
-    until = oracle.wanted_window(future_ms)
+    assert oracle.grant(at(future_ms), 1) is None
+    until = oracle.wanted_window(at(future_ms))
     assert until is not None
-    assert oracle.grant(future_ms, 1) is None  # the old window has ended
+    assert oracle.grant(at(future_ms), 1) is None  # the old window has ended
     oracle.window_committed(until)
     ahead = issue_timestamps(oracle, future_ms)[0]
     assert ahead == ts_of(future_ms)
-    assert oracle.statistics().jumps == 1
-    assert oracle.statistics().jump_ms_max == YEAR_MS
     after = run(oracle, NOW_MS, steps=50, step_ms=100)
     assert ahead < after[0]
     assert is_rising(after)
     assert physical_ms(Ts(after[-1])) == future_ms + 49 * 100 // 2
-    assert oracle.statistics().steps_back == 1
 
 
 def test_a_jump_below_the_oracles_clock_does_not_advance_it() -> None:
     oracle = leader()
-    issue_timestamps(oracle, NOW_MS)
-    run(oracle, NOW_MS - 10 * YEAR_MS, steps=1, step_ms=0)
-    last = run(oracle, NOW_MS - YEAR_MS, steps=1, step_ms=0)[0]
-    assert physical_ms(Ts(last)) == NOW_MS
-    assert oracle.statistics().jumps == 1
+    for time_ms in (NOW_MS - 10 * YEAR_MS, NOW_MS - YEAR_MS, NOW_MS - 4000, NOW_MS - 1):
+        oracle.wanted_window(ClockReading(NOW_MS, time_ms, time_ms))
+        assert oracle.clock_ms == NOW_MS
 
 
 @pytest.mark.parametrize("reading", [-1, PHYSICAL_MS_MAX, 1 << 60])
@@ -308,7 +307,7 @@ def test_impossible_readings_of_the_clock_are_ignored(reading: int) -> None:
     oracle = leader()
     first = issue_timestamps(oracle, NOW_MS)[0]
     assert issue_timestamps(oracle, reading)[0] == first + TS_STEP
-    assert oracle.wanted_window(reading) is None
+    assert oracle.wanted_window(at(reading)) is None
     assert oracle.statistics().refused_readings == 2
     assert issue_timestamps(oracle, NOW_MS + 7)[0] == ts_of(NOW_MS + 7)
 
@@ -322,7 +321,7 @@ def test_a_stopped_wall_clock_does_not_stop_the_oracle() -> None:
     oracle = leader(window_ms=8, count_max=PER_MS)
     issued = []
     for _ in range(100):
-        until = oracle.wanted_window(NOW_MS)
+        until = oracle.wanted_window(at(NOW_MS))
         if until is not None:
             oracle.window_committed(until)
         issued.append(issue_timestamps(oracle, NOW_MS, PER_MS)[0])
@@ -330,30 +329,15 @@ def test_a_stopped_wall_clock_does_not_stop_the_oracle() -> None:
     assert issued[-1] == ts_of(NOW_MS + 99)
 
 
-def test_the_oracle_follows_the_median_clock_and_not_its_own() -> None:
-    oracle = leader()
-    oracle.correction_ms = -YEAR_MS
-    issued = run(oracle, NOW_MS + YEAR_MS, steps=11, step_ms=100)
-    assert [physical_ms(Ts(ts)) for ts in issued] == list(range(NOW_MS, NOW_MS + 1001, 100))
-    assert oracle.statistics().wall_off_ms == YEAR_MS
-
-
-def test_while_other_clocks_are_unknown_the_oracle_does_not_jump() -> None:
+@pytest.mark.parametrize("doubt_ms", [None, YEAR_MS])
+def test_while_the_majoritys_time_is_in_doubt_the_oracle_follows_the_monotonic_clock(doubt_ms: int | None) -> None:
     oracle = Oracle()
-    oracle.correction_ms = None
     oracle.lead(ts_of(NOW_MS))
-    issued = run(oracle, NOW_MS + YEAR_MS, steps=11, step_ms=100)
-    assert [physical_ms(Ts(ts)) for ts in issued] == list(range(NOW_MS, NOW_MS + 1001, 100))
-    oracle.correction_ms = 0
-    assert oracle.grant(NOW_MS + YEAR_MS + 1100, 1) is None, "a new window has to be committed"
-    assert run(oracle, NOW_MS + YEAR_MS + 1100, steps=1, step_ms=0) == [ts_of(NOW_MS + YEAR_MS + 1100)]
-
-
-def test_a_new_cluster_begins_with_the_clock_of_its_leader() -> None:
-    oracle = Oracle()
-    oracle.correction_ms = None
-    oracle.lead(Ts(0))
-    assert run(oracle, NOW_MS, steps=1, step_ms=0) == [ts_of(NOW_MS)]
+    bounds_ms = () if doubt_ms is None else (NOW_MS - doubt_ms, NOW_MS + doubt_ms)
+    for passed_ms in (0, 1, 100, 60_000):
+        oracle.wanted_window(ClockReading(7 + passed_ms, *bounds_ms))
+        assert oracle.clock_ms == NOW_MS + passed_ms
+    assert oracle.statistics().ahead_ms == 0
 
 
 # ---- leader changes -------------------------------------------------------------------------------------------------
@@ -362,7 +346,7 @@ def test_a_new_cluster_begins_with_the_clock_of_its_leader() -> None:
 def test_a_new_leader_begins_above_the_window_of_the_last_one() -> None:
     first = Oracle()
     first.lead(Ts(0))
-    until = first.wanted_window(NOW_MS)
+    until = first.wanted_window(at(NOW_MS))
     assert until is not None
     first.window_committed(until)
     second = leader(now_ms=NOW_MS - YEAR_MS, ahead_until=until)
@@ -384,7 +368,7 @@ def test_leader_changes_push_timestamps_ahead_by_at_most_one_window() -> None:
         oracle = Oracle()
         oracle.lead(ahead)
         for _ in range(100):
-            until = oracle.wanted_window(wall_ms)
+            until = oracle.wanted_window(at(wall_ms))
             if until is not None:
                 ahead = until
                 oracle.window_committed(until)
@@ -420,10 +404,10 @@ class _ReplicatedOracle(RuleBasedStateMachine):
         return max((until for _origin, until in self.log), default=Ts(0))
 
     def issue(self, replica: int, count: int) -> list[int]:
-        reply = self.oracles[replica].grant(self.walls[replica], count)
+        reply = self.oracles[replica].grant(at(self.walls[replica]), count)
         if reply is None:
             return []
-        fresh = [reply.first + at * reply.step for at in range(reply.count)]
+        fresh = [reply.first + index * reply.step for index in range(reply.count)]
         assert not self.issued.intersection(fresh), "a timestamp was issued twice"
         assert fresh[-1] + TS_STEP <= self.tso_ahead, "a timestamp or one of its slots is outside the durable window"
         self.issued.update(fresh)
@@ -464,7 +448,7 @@ class _ReplicatedOracle(RuleBasedStateMachine):
     @rule()
     def propose(self) -> None:
         assert self.leader is not None
-        until = self.oracles[self.leader].wanted_window(self.walls[self.leader])
+        until = self.oracles[self.leader].wanted_window(at(self.walls[self.leader]))
         if until is not None:
             self.pending.append(((self.leader, self.runs[self.leader]), until))
 
@@ -515,9 +499,7 @@ def test_timestamps_never_repeat_in_long_random_runs(seed: int) -> None:
         elif choice < 0.04:
             cluster.restart(rng.randrange(3))
         elif choice < 0.2:
-            cluster.move_clock(
-                rng.randrange(3), rng.choice([1, 5, 20, 50, -30, -JUMP_MS, 2 * JUMP_MS, YEAR_MS, -YEAR_MS])
-            )
+            cluster.move_clock(rng.randrange(3), rng.choice([1, 5, 20, 50, -30, -5000, 10_000, YEAR_MS, -YEAR_MS]))
         elif choice < 0.4:
             cluster.propose()
         elif choice < 0.58:

@@ -14,6 +14,7 @@ from msgspec import structs
 
 from nokv.config import GcSection, LabelsSection, ManifestSection, NodeConfig, NodeSection, RaftSection, ScheduleSection
 from nokv.control.leader.tso import Oracle
+from nokv.control.stores.majority_clock import MajorityClock
 from nokv.manifest import bootstrap
 from nokv.manifest.bootstrap import Founding, finish_snapshot, open_group_zero
 from nokv.manifest.core import ManifestCore
@@ -154,7 +155,8 @@ class Cores:
             nonce=b"%d" % self.now_ms,
         )
         incarnation = Incarnation(self.rng.getrandbits(63))
-        machine = ControlMachine(started.control, started.group_zero, Oracle(), incarnation, lambda: self.wall_ms(at))
+        clock = MajorityClock(started.identity.store_id, lambda: self.wall_ms(at), lambda: self.now_ms)
+        machine = ControlMachine(started.control, started.group_zero, Oracle(), incarnation, clock)
         rng = Random(self.rng.getrandbits(64))
         host = open_group_zero(
             config, node.engine, wal, machine, incarnation, clock_ms=lambda: self.now_ms, rng=rng, joins=started.joins

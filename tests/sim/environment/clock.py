@@ -20,6 +20,8 @@ class NodeClock:
         self._base_true_us = loop.now_us
         self._base_boot_us = boot_ms * 1000
         self._rate = PPM + drift_ppm
+        self.fastest_rate = self._rate / PPM
+        """The highest rate that the boot clock has had, relative to true time."""
         self._wall_offset_ms = wall_offset_ms
         self._frozen_wall_ms: int | None = None
 
@@ -50,6 +52,7 @@ class NodeClock:
         self._base_boot_us = self.boot_us(now_us)
         self._base_true_us = now_us
         self._rate = PPM + ppm
+        self.fastest_rate = max(self.fastest_rate, self._rate / PPM)
 
     def jump(self, ms: int) -> None:
         """Set the wall clock forward or back."""

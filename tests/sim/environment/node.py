@@ -13,6 +13,7 @@ import msgspec
 
 from nokv.config import NodeConfig, router_count
 from nokv.control.leader.tso import Oracle
+from nokv.control.stores.majority_clock import MajorityClock
 from nokv.manifest import bootstrap
 from nokv.manifest.bootstrap import finish_snapshot, open_group_zero
 from nokv.manifest.catalog import read_offline
@@ -467,7 +468,8 @@ class Node:
         part.claim(started.identity.cluster_id, started.identity.store_id)
         incarnation = Incarnation(self._rng.getrandbits(63))
         oracle = Oracle(window_ms=config.manifest.tso_window_ms, count_max=config.manifest.tso_count_max)
-        machine = ControlMachine(started.control, started.group_zero, oracle, incarnation, self.clock.wall_ms)
+        clock = MajorityClock(started.identity.store_id, self.clock.wall_ms, process.clock_ms)
+        machine = ControlMachine(started.control, started.group_zero, oracle, incarnation, clock)
         rng = Random(self._rng.getrandbits(64))
         host = open_group_zero(
             config, engine, wal, machine, incarnation, clock_ms=process.clock_ms, rng=rng, joins=started.joins

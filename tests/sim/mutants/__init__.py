@@ -18,6 +18,7 @@ from typing import Final
 from nokv.runtime.variant import variant
 from tests.sim.mutants import (
     availability,
+    clocks,
     coordinator,
     durability,
     found,
@@ -61,6 +62,7 @@ MODULES: Final = (
     availability,
     watches,
     value_leases,
+    clocks,
 )
 """Importing a module registers its bugs."""
 

@@ -5,7 +5,6 @@ from msgspec.structs import replace
 from nokv.proto.control import RegionRoute, StoreHeartbeat
 from nokv.proto.frame import Kind, encode, encode_body
 from nokv.proto.ids import GROUP_ZERO, Incarnation, RegionId, StoreId, Term
-from nokv.proto.region import Region
 from nokv.proto.stores import LogExtent, StoreStart
 from tests.server.control.builders import region, store
 from tests.server.manifest.cores import Cores
@@ -18,10 +17,10 @@ def hint(cores: Cores) -> StoreId:
     return route.leader_store
 
 
-def tell(cores: Cores, store_id: int, term: int, about: Region = ELSEWHERE, *, origin: bytes = b"P") -> None:
+def tell(cores: Cores, store_id: int, term: int, *, origin: bytes = b"P") -> None:
     """Store `store_id` reports to store 1 that it leads a region in `term`."""
     node = cores.core(store_id).node_status(cores.now_ms)
-    route = RegionRoute(about, StoreId(store_id), leader_term=Term(term))
+    route = RegionRoute(ELSEWHERE, StoreId(store_id), leader_term=Term(term))
     heartbeat = replace(StoreHeartbeat(store(store_id), Incarnation(9), (), node), leads=(route,))
     cores.nodes[1].inbox.append((origin, encode(Kind.STORE_HEARTBEAT, 0, GROUP_ZERO, encode_body(heartbeat))))
     cores.run(20)
@@ -30,9 +29,13 @@ def tell(cores: Cores, store_id: int, term: int, about: Region = ELSEWHERE, *, o
 def test_reports_of_a_merged_region_are_forgotten() -> None:
     """A store that has missed the merge reports the region once more."""
     cores = Cores(3, regions=(ELSEWHERE,))
-    tell(cores, 2, term=7)
-    tell(cores, 3, term=7, about=region(77, stores=(2, 3), version=0))
+    cores.run(3000)
     seen = cores.core(1).heartbeats
+    last = seen.store(StoreId(3))
+    assert last is not None
+    route = RegionRoute(region(77, stores=(2, 3), version=0), StoreId(3), leader_term=Term(7))
+    seen.record(replace(last.heartbeat, leads=(route,)), cores.now_ms)
+    seen.record(last.heartbeat, cores.now_ms)
     assert seen.region(RegionId(77)) is not None
     cores.run(1100)
     assert seen.region(RegionId(77)) is None

@@ -1,10 +1,7 @@
-"""The oracle follows the median clock of the voters, not that of its leader."""
-
-from itertools import product
+"""The oracle follows the clocks of the majority of the voters, not the clock of its leader."""
 
 import pytest
 
-from nokv.manifest.group_zero.oracle import median_clock_ms
 from nokv.proto.control import TransferLeaderReply, TransferLeaderRequest, TsoReply, TsoRequest
 from nokv.proto.errors import InvalidArgument
 from nokv.proto.frame import Kind
@@ -97,18 +94,57 @@ def test_a_request_cannot_use_up_the_range_of_timestamps() -> None:
     assert isinstance(Cores(1).refusal(Kind.TSO, TsoRequest(1, ts_of(1 << 45))), InvalidArgument)
 
 
-@pytest.mark.parametrize("voters", range(1, 8))
-def test_a_minority_of_wrong_clocks_cannot_advance_the_time(voters: int) -> None:
-    """If all clocks are known, a wrong clock cannot set the time back either. The correct time is 0."""
-    for known in range(voters + 1):
-        for clocks in product((-1, 0, 1), repeat=known):
-            if 2 * sum(clock != 0 for clock in clocks) >= voters:
-                continue
-            agreed = median_clock_ms(clocks, voters)
-            if 2 * known <= voters:
-                assert agreed is None
-            else:
-                assert agreed == 0 or (agreed == -1 and known < voters)
+@pytest.mark.parametrize("step_ms", [HOUR_MS, 400, -400, -HOUR_MS])
+def test_steps_of_the_leaders_clock_between_two_ticks_do_not_move_the_time(step_ms: int) -> None:
+    cores = Cores(3)
+    ahead_ms(cores)
+    cores.run(2_000)
+    for steps in (1, 2, 3, 0, 1, 0):
+        cores.wall_off_ms[cores.leader()] = steps * step_ms
+        assert abs(ahead_ms(cores)) < 100
+        cores.run(730)
+
+
+@pytest.mark.parametrize("step_ms", [HOUR_MS, -HOUR_MS])
+@pytest.mark.parametrize("turn_ms", [130, 500, 1700])
+def test_clocks_that_are_wrong_in_turns_are_no_majority(step_ms: int, turn_ms: int) -> None:
+    cores = Cores(3)
+    ahead_ms(cores)
+    cores.run(2_000)
+    for wrong in (1, 2, 3, 2, 1, 3, 1):
+        cores.wall_off_ms = {wrong: step_ms}
+        cores.run(turn_ms)
+        assert abs(ahead_ms(cores)) < 100
+
+
+@pytest.mark.parametrize("step_ms", [HOUR_MS, -HOUR_MS])
+def test_the_last_clock_of_a_dead_node_makes_no_majority(step_ms: int) -> None:
+    cores = Cores(3)
+    ahead_ms(cores)
+    dead = next(at for at in cores.nodes if at != cores.leader())
+    cores.wall_off_ms = {dead: step_ms}
+    cores.run(2_000)
+    cores.crash(dead)
+    cores.wall_off_ms = {cores.leader(): step_ms}
+    cores.run(4_000)
+    assert abs(ahead_ms(cores)) < 100
+
+
+def test_the_oracle_follows_a_majority_that_steps_one_node_after_another() -> None:
+    cores = Cores(3)
+    ahead_ms(cores)
+    for at, expected_ms in ((1, 0), (2, HOUR_MS), (3, HOUR_MS)):
+        cores.wall_off_ms[at] = HOUR_MS
+        cores.run(2_000)
+        assert abs(ahead_ms(cores) - expected_ms) < 100
+
+
+@pytest.mark.parametrize("wrong", [1, 2, 3])
+@pytest.mark.parametrize("off_ms", [MONTH_MS, -MONTH_MS])
+def test_a_new_cluster_begins_with_the_time_of_the_majority(wrong: int, off_ms: int) -> None:
+    cores = Cores(3)
+    cores.wall_off_ms[wrong] = off_ms
+    assert abs(ahead_ms(cores)) < 100
 
 
 def test_a_timestamp_between_two_ticks_has_the_time_of_its_request() -> None:

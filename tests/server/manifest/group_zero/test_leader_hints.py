@@ -34,7 +34,7 @@ def test_reports_of_a_merged_region_are_forgotten() -> None:
     last = seen.store(StoreId(3))
     assert last is not None
     route = RegionRoute(region(77, stores=(2, 3), version=0), StoreId(3), leader_term=Term(7))
-    seen.record(replace(last.heartbeat, leads=(route,)), cores.now_ms)
+    seen.record(replace(last.heartbeat, leads=(RegionRoute(ELSEWHERE, StoreId(3)), route)), cores.now_ms)
     seen.record(last.heartbeat, cores.now_ms)
     assert seen.region(RegionId(77)) is not None
     cores.run(1100)

@@ -173,9 +173,9 @@ ORDER: dict[str, str] = {
         policies admission status_report worker compactor loop __main__
     """,
     "gateway": """
-        resp arguments command_info metrics progress outcomes notes databases fairness clients request_timer security
-        lua data patterns waiting call requests types sweeping commands batching execution blocking session peers
-        tcp listener server
+        resp arguments command_info metrics progress cluster_clock outcomes notes databases fairness clients
+        request_timer security lua data patterns waiting call requests types sweeping commands batching execution
+        blocking session peers tcp listener server
     """,
 }
 """The folders and modules of a package, from the lowest layer to the highest. The package's docstring explains them."""

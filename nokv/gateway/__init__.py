@@ -10,6 +10,7 @@ The layers, from the lowest to the highest. Each imports only those before it:
     command_info.py    which arguments of a command are keys, and whether it writes
     metrics.py         the counters of the gateway
     progress.py        whether the cluster makes progress while commands wait
+    cluster_clock.py   the wall clock, limited by the time of the cluster
     outcomes.py        finds out whether a write without an answer was applied
     notes.py           shares cursors, scripts and the counts of subscribers with other gateways
     databases.py       the prefixes of the numbered databases

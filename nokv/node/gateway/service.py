@@ -25,6 +25,7 @@ from nokv.config import PORT_MAX, NodeConfig, RedisSection, is_loopback
 from nokv.events import serving
 from nokv.events.writer import log_event
 from nokv.gateway.call import Identity
+from nokv.gateway.cluster_clock import ClusterClock
 from nokv.gateway.execution import Commands
 from nokv.gateway.metrics import GatewayMetrics
 from nokv.gateway.patterns import NO_NAME
@@ -139,8 +140,9 @@ class GatewayService:
     async def _serve_until_signal(
         self, db: nokv.AsyncClient, bulk_db: nokv.AsyncClient, on_listening: Callable[[str], Awaitable[None]]
     ) -> None:
+        clock = ClusterClock(db, clocks.wall_ms, clocks.boot_ms)
         commands = Commands(
-            db, self.metrics, clocks.wall_ms, bulk_db=bulk_db, identity=self._identity, worker_keys=self._worker_keys
+            db, self.metrics, clock.now_ms, bulk_db=bulk_db, identity=self._identity, worker_keys=self._worker_keys
         )
         server = Server(
             self._host,
@@ -161,12 +163,14 @@ class GatewayService:
 
         async def serve(stack: AsyncExitStack) -> None:
             await self._connect(db)
+            await clock.measure()
             port = await self._listen(stack, server)
             host = socket.gethostname() if self._host.strip("[]") in _ANY_HOST else self._host.strip("[]")
             async with asyncio.TaskGroup() as tasks:  # a bug in a task must end the gateway
                 server.stalls.answered()
                 tasks.create_task(server.notice_pauses())
                 tasks.create_task(self._users.follow(read_users, server.release_sentinel_clients))
+                tasks.create_task(clock.follow())
                 tasks.create_task(sweep_for_ever(bulk_db))
                 tasks.create_task(Peers(commands.services, self._users, server.sessions, (host, port)).follow())
                 await on_listening(f"{self._host}:{port}")

@@ -106,13 +106,14 @@ class _PruneTime(NamedTuple):
     months, `months` holds it (6 in the example). Otherwise `months` is 0.
     """
 
-    ts: Ts
+    text: str
     months: int
 
 
 def _prune_time(text: str) -> _PruneTime:
+    _moment(text)  # refuse an invalid text before the archive is opened
     like_months = re.fullmatch(r"0*([1-9]|1[0-2]|18|24|36) *m *", text)
-    return _PruneTime(_moment(text), int(like_months[1]) if like_months else 0)
+    return _PruneTime(text, int(like_months[1]) if like_months else 0)
 
 
 def _selection(prefixes: Sequence[str], tables: Sequence[str], verb: str) -> Selection:
@@ -270,7 +271,7 @@ def backup(
             )
         elif prune is not None:
             continuous_backup.run_pruner(
-                archive, prune.ts, months=prune.months, dry_run=dry_run, yes=yes, as_json=as_json
+                archive, prune.text, months=prune.months, dry_run=dry_run, yes=yes, as_json=as_json
             )
         elif status or (verify_only and archive.exists()):
             code = continuous_backup.show(archive, verify=verify_only, as_json=as_json)

@@ -12,13 +12,13 @@ import nokv
 from nokv.backup.continuous.archive import Archive, covered, interval
 from nokv.backup.continuous.follow import follow
 from nokv.backup.continuous.metrics import FollowerMetrics
-from nokv.backup.continuous.moments import last_time_up_to, time_of
+from nokv.backup.continuous.moments import last_time_up_to, parse_moment, time_of
 from nokv.backup.continuous.prune import PrunePlan, plan_pruning, prune
 from nokv.backup.continuous.status import SpanStatus, span_statuses, status_of, verify_archive
 from nokv.cli.common.entry import CommandError
 from nokv.cli.common.output import duration, emit_json
 from nokv.cli.common.questions import ask_to_continue, on_terminal, warn
-from nokv.proto.ids import Ts, physical_ms
+from nokv.proto.ids import physical_ms
 from nokv.runtime.exit_codes import EXIT_DEGRADED, EXIT_FINE, EXIT_PORT, EXIT_USAGE
 from nokv.status.server.http import HttpServer
 from nokv.system import clocks
@@ -98,11 +98,13 @@ def _span_fields(span: SpanStatus) -> dict[str, object]:
     }
 
 
-def run_pruner(archive: Archive, before: Ts, *, months: int, dry_run: bool, yes: bool, as_json: bool) -> None:
+def run_pruner(archive: Archive, moment: str, *, months: int, dry_run: bool, yes: bool, as_json: bool) -> None:
     """Prune and print the result.
 
     Args:
-        months: `before` was given as this number of minutes, which may have been meant as months.
+        moment: the first moment to keep. An age counts back from the newest moment of the backup, unless the clock is
+            earlier. Otherwise a clock that is ahead would remove the whole history.
+        months: `moment` was given as this number of minutes, which may have been meant as months.
 
     Raises:
         CommandError: the operator has not confirmed. Also the errors of `prune`.
@@ -120,6 +122,11 @@ def run_pruner(archive: Archive, before: Ts, *, months: int, dry_run: bool, yes:
         unit = "minute" if months == 1 else "minutes"
         warn(f"--prune {months}m keeps {months} {unit}: write {months}min for minutes, or {31 * months}d for months")
     archive.index()
+    with archive.reading():
+        positions = archive.read_spans(lambda spans: [span.state.position for span in spans])
+    newest_ms = max(map(physical_ms, positions), default=0)
+    before = parse_moment(moment, min(clocks.wall_ms(), newest_ms))
+
     if dry_run:
         with archive.reading():
             _print_plan(archive, plan_pruning(archive, before, clocks.wall_ms()), as_json=as_json)

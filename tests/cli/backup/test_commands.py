@@ -299,6 +299,13 @@ def test_pruning_shows_what_it_removes_and_waits_for_consent(
     assert before.keys() - files().keys() == set(map(Path, planned["files"]))
 
 
+def test_a_clock_that_is_ahead_prunes_no_more_than_a_right_one(
+    run: Run, live: Archive, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("nokv.system.clocks.wall_ms", lambda: 1 << 42)
+    assert json.loads(run("backup live --prune 7d --dry-run --json")[1])["files"] == []
+
+
 def test_minutes_that_may_mean_months_remove_days_only_with_consent(run: Run, live: Archive) -> None:
     before = files()
     code, output = run("backup live --prune 1m")

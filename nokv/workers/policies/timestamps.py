@@ -114,7 +114,7 @@ class TimestampPolicy:
     def future_refusal(self, field: str, ts: Ts, replica: Replica, now_ms: int) -> ErrorDetail | None:
         """Refuse a timestamp that the oracle cannot have issued.
 
-        The clock of this node may be wrong. So if a timestamp is far ahead of that clock, the leader first asks the
+        The oracle may have jumped. So if a timestamp is far ahead of its last known time, the leader first asks the
         oracle and tells the client to retry. The timestamp is refused as invalid only after the oracle has replied.
         """
         if not replica.leads:
@@ -122,7 +122,8 @@ class TimestampPolicy:
 
         ahead_ms_max = self._host.config.limits.ts_ahead_ms_max
         earliest_ms = physical_ms(ts) - ahead_ms_max
-        if earliest_ms > self._oracle_clock.wall_ms and earliest_ms > physical_ms(replica.proposals.max_known_ts):
+        known_ms = physical_ms(replica.proposals.max_known_ts)
+        if earliest_ms > known_ms and earliest_ms > self._oracle_clock.time_ms(now_ms):
             if replica.timestamp_floor.future_check.is_refuted(ts, now_ms):
                 return InvalidArgument(field, f"{ts} lies more than {ahead_ms_max} ms ahead of the oracle")
             self._ask_for_time(replica)

@@ -1,8 +1,8 @@
 """A worker's estimate of the oracle's time. With access control, it limits commit timestamps and the lives of locks.
 Timestamps of reads are checked exactly (issued_timestamps.py).
 
-The estimate never depends on timestamps of clients, which could raise it step by step. An estimate that is too low only
-delays a request.
+The estimate never depends on timestamps of clients, which could raise it step by step. A wall clock that is ahead does
+not raise it either, once the oracle has sent a timestamp. An estimate that is too low only delays a request.
 """
 
 from typing import Final
@@ -12,14 +12,14 @@ from nokv.proto.ids import Ts, physical_ms
 TOLERANCE_MS: Final = 50
 """How far a timestamp may be ahead of the estimate, so that ordinary differences between clocks delay no request."""
 EXTRAPOLATED_MS_MAX: Final = 1000
-"""Longest time by which the estimate advances beyond the last granted timestamp.
+"""Longest time by which the estimate advances beyond the last granted timestamp, unless the wall clock agrees.
 
 The limit is needed because an oracle that is ahead of the clocks runs at half speed.
 """
 
 
 class OracleClock:
-    """The later of this node's wall clock and the oracle's last grant. Times are monotonic milliseconds."""
+    """The oracle's last grant, plus the time that has passed since. Times are monotonic milliseconds."""
 
     def __init__(self) -> None:
         self.wall_ms = 0
@@ -44,5 +44,8 @@ class OracleClock:
 
     def time_ms(self, now_ms: int) -> int:
         """The estimate, in milliseconds since 1970."""
-        granted_ms = self._granted_ms + min(now_ms - self._granted_at_ms, EXTRAPOLATED_MS_MAX)
-        return max(now_ms + self._wall_offset_ms, granted_ms)
+        wall_ms = now_ms + self._wall_offset_ms
+        if not self._granted_ms:
+            return wall_ms
+        passed_ms = now_ms - self._granted_at_ms
+        return self._granted_ms + min(passed_ms, max(EXTRAPOLATED_MS_MAX, wall_ms - self._granted_ms))

@@ -27,6 +27,13 @@ def test_an_oracle_that_is_ahead_is_followed_for_a_limited_time_after_each_grant
     assert clock.is_ahead(ts_of(WALL_MS + HOUR_MS + 2 * EXTRAPOLATED_MS_MAX), 9 * EXTRAPOLATED_MS_MAX)
 
 
+def test_a_wall_clock_that_is_ahead_does_not_raise_the_estimate() -> None:
+    clock = OracleClock()
+    clock.granted(ts_of(WALL_MS), 0)
+    clock.tick(WALL_MS + HOUR_MS, 0)
+    assert [clock.time_ms(now_ms) - WALL_MS for now_ms in (0, 500, 90_000)] == [0, 500, 90_000]
+
+
 def test_with_access_rights_a_lock_cannot_outlive_its_client_for_long() -> None:
     cluster = Cluster()
     leader, start_ts = cluster.leader(), cluster.timestamp()

@@ -288,6 +288,7 @@ PURE = [
     "workers.waiting.wait_queues",
     "workers.replica_host",
     "workers.region_host",
+    "workers.timestamps.oracle_requests",
     "workers.timestamps.write_timestamps",
     "workers.scrub.comparisons",
     "workers.scrub.participant",

@@ -35,7 +35,7 @@ workers/replica/pending_sync workers/replica/reads workers/timestamps/write_time
 workers/policies/contention workers/policies/space workers/policies/timestamps workers/worker_state
 workers/transport/raft_sender workers/worker mvcc/footprint raft/sizes status/buckets workers/metrics/key_samples
 commits/machine storage/lmdb_engine/writes storage/lmdb_engine/file_format/checksums
-workers/transactions/coordinator workers/transactions/relay
+workers/transactions/coordinator workers/transactions/relay workers/timestamps/oracle_requests
 """
 """Modules that each request passes through."""
 BASE = ast.parse("from msgspec import Struct\nclass Message(Struct): ...")

@@ -79,6 +79,16 @@ NO_EFFECTS: Final = Effects({})
 """A pass without output returns this shared object, so that the next pass can reuse the empty Effects object."""
 
 
+NO_RELAY: Final = StoreId(0)
+
+
+def relay_store(region: Region, own: StoreId, unanswered: int) -> StoreId:
+    """The store that relays a request to group 0 after `unanswered` attempts. The attempts take turns between this
+    node's own connection (NO_RELAY) and the other stores of the region."""
+    stores = [NO_RELAY, *(peer.store_id for peer in region.peers if peer.store_id != own)]
+    return stores[unanswered % len(stores)]
+
+
 def ask_control_plane(frame: bytes, region: Region, own: StoreId, unanswered: int, effects: Effects) -> None:
     """Send a request of a region leader to group 0 (the control plane).
 
@@ -87,9 +97,8 @@ def ask_control_plane(frame: bytes, region: Region, own: StoreId, unanswered: in
     the local manifest may hang or have no connection to the leader of group 0. `unanswered` is the number of earlier
     attempts. The reply returns through the manifest that forwarded the request (nokv.manifest.group_zero.grants).
     """
-    others = [peer.store_id for peer in region.peers if peer.store_id != own]
-    at = unanswered % (1 + len(others))
-    if at:
-        effects.to_store(others[at - 1], frame)
+    store_id = relay_store(region, own, unanswered)
+    if store_id:
+        effects.to_store(store_id, frame)
     else:
         effects.local.append((TO_MANIFEST, frame))

@@ -15,15 +15,17 @@ a question that was first sent after the request had arrived.
 from typing import Final, NamedTuple
 
 from nokv.access.shares import Shares
-from nokv.proto.control import CONFIRMATION_TERM, PeerTsoGrant, PeerTsoRequest
+from nokv.proto.control import CONFIRMATION_TERM, PeerTsoGrant
 from nokv.proto.errors import ErrorDetail, InvalidArgument, ServerIsBusy
-from nokv.proto.frame import Frame, Kind, encode, encode_body
-from nokv.proto.ids import GROUP_ZERO, TS_STEP, Incarnation, StoreId, Ts, end_of_step
+from nokv.proto.frame import Frame
+from nokv.proto.ids import TS_STEP, Incarnation, StoreId, Ts, end_of_step
 from nokv.proto.kv import READ_KINDS
 from nokv.proto.region import Region
-from nokv.workers.base.effects import Effects, ask_control_plane
+from nokv.proto.replication.link import TO_MANIFEST
+from nokv.workers.base.effects import Effects
 from nokv.workers.replica.requests import refuse
-from nokv.workers.timestamps.write_timestamps import REPEAT_MS, SILENCE_MS
+from nokv.workers.timestamps.oracle_requests import OracleRequests
+from nokv.workers.timestamps.write_timestamps import SILENCE_MS
 
 WAITING_BYTES_MAX: Final = 64 << 20
 REQUEST_BYTES: Final = 4096
@@ -61,15 +63,13 @@ class IssuedTimestamps:
     """
 
     def __init__(self, store_id: StoreId, incarnation: Incarnation) -> None:
-        self._store_id: Final = store_id
         self.limit_ts = Ts(0)
         """The oracle will issue only higher timestamps."""
         self.waiting: list[_Waiting] = []
         self.confirmed: list[tuple[bytes, bytes]] = []
         """(address, frame) of the requests that the worker must handle again."""
         self._shares: Final = Shares(WAITING_BYTES_MAX)
-        self._question = int(incarnation)
-        self._sent_ms = self._unanswered = 0
+        self._questions: Final = OracleRequests(store_id, incarnation, CONFIRMATION_TERM, TO_MANIFEST)
 
     def passed_ts(self) -> Ts:
         """A timestamp that the oracle has passed.
@@ -87,7 +87,7 @@ class IssuedTimestamps:
             refuse(address, frame, UNCONFIRMED, effects)
             return
         until_ms = now_ms + min(frame.deadline_ms, SILENCE_MS)
-        request = _Waiting(address, user, frame, region, ts, self._question + 1, until_ms)
+        request = _Waiting(address, user, frame, region, ts, self._questions.number + 1, until_ms)
         self._shares.add(user, request.cost_bytes)
         self.waiting.append(request)
         if len(self.waiting) == 1:
@@ -96,16 +96,16 @@ class IssuedTimestamps:
     def receive(self, grant: PeerTsoGrant, effects: Effects, now_ms: int) -> None:
         """Learn from any grant or announcement of the oracle."""
         self.limit_ts = max(self.limit_ts, end_of_step(Ts(grant.ts + (max(1, grant.count) - 1) * TS_STEP)))
+        is_answer = self._questions.accept(grant)
         if not self.waiting:
             return
-        is_answer = grant.term == CONFIRMATION_TERM and grant.version == self._question
         waiting = self.waiting
         self.waiting = []
         for request in waiting:
             if request.ts <= self.limit_ts:
                 self._shares.add(request.user, -request.cost_bytes)
                 self.confirmed.append((request.address, request.frame.whole))
-            elif is_answer and request.question <= self._question:
+            elif is_answer and request.question <= self._questions.number:
                 field = "ts" if request.frame.kind in READ_KINDS else "start_ts"
                 reason = f"timestamp {request.ts} is in the future: the store's time is {grant.ts}"
                 self._refuse(request, InvalidArgument(field, reason), effects)
@@ -129,21 +129,12 @@ class IssuedTimestamps:
                 self._refuse(request, UNCONFIRMED, effects)
             else:
                 self.waiting.append(request)
-        if self.waiting and now_ms - self._sent_ms >= REPEAT_MS:
-            self._send(effects, now_ms)
+        if self.waiting:
+            self._questions.repeat(self.waiting[-1].region, effects, now_ms)
 
     def _refuse(self, request: _Waiting, detail: ErrorDetail, effects: Effects) -> None:
         self._shares.add(request.user, -request.cost_bytes)
         refuse(request.address, request.frame, detail, effects)
 
     def _ask(self, effects: Effects, now_ms: int) -> None:
-        self._question = self._question + 1
-        self._unanswered = 0
-        self._send(effects, now_ms)
-
-    def _send(self, effects: Effects, now_ms: int) -> None:
-        region = self.waiting[-1].region
-        body = encode_body(PeerTsoRequest(self._store_id, region.id, CONFIRMATION_TERM, self._question))
-        ask_control_plane(encode(Kind.PEER_TSO, 0, GROUP_ZERO, body), region, self._store_id, self._unanswered, effects)
-        self._sent_ms = now_ms
-        self._unanswered = self._unanswered + 1
+        self._questions.send(self.waiting[-1].region.id, 1, effects, now_ms)

@@ -11,8 +11,7 @@ write that another region has already acknowledged, or a snapshot that a client 
 - After a grant for several regions, the next request waits for all their entries, at most HOLD_MS. So the regions keep
   proposing in the same pass, and their entries share messages and syncs (`./run bench --compare versions`, case
   `put-8c-8r`).
-- Requests are numbered, beginning with the random incarnation of the process. So a late or duplicated grant, or one
-  for another process, is never taken for the answer to a later request.
+- If the link to the oracle's node is broken, another store relays the requests (oracle_requests.py).
 - If the oracle is silent for SILENCE_MS, writes are refused until it answers again. Their clients then ask the oracle
   themselves: they may still reach it, and otherwise know that nothing was written. The request is repeated until no
   write has been refused for FORGET_MS. Then the request is forgotten, and the next write begins a new request.
@@ -24,14 +23,14 @@ from collections.abc import Callable, Mapping
 from itertools import chain, repeat
 from typing import Final
 
-from nokv.proto.control import PeerTsoGrant, PeerTsoRequest
+from nokv.proto.control import PeerTsoGrant
 from nokv.proto.errors import ServerIsBusy
 from nokv.proto.fixed_texts import ORACLE_IS_SILENT
-from nokv.proto.frame import Kind, encode, encode_body
-from nokv.proto.ids import GROUP_ZERO, TS_STEP, Incarnation, RegionId, StoreId, Term, WorkerId
+from nokv.proto.ids import TS_STEP, Incarnation, RegionId, StoreId, Term, WorkerId
 from nokv.proto.replication.link import oracle_address
 from nokv.workers.base.effects import Effects
 from nokv.workers.replica.replica import Replica
+from nokv.workers.timestamps.oracle_requests import OracleRequests
 
 NO_TERM: Final = Term(0)
 """The term in the requests of this module and in their grants.
@@ -39,8 +38,6 @@ NO_TERM: Final = Term(0)
 No leader has this term, so these grants cannot be mistaken for the grant of a timestamp floor.
 """
 
-REPEAT_MS: Final = 100
-"""Shortest time between two repetitions of a request."""
 SILENCE_MS: Final = 500
 """Longest wait for the oracle: half of a client's first attempt, so that the refusal arrives before the client gives
 the attempt up."""
@@ -66,23 +63,18 @@ class WriteTimestamps:
         touch: Callable[[Replica], None],
     ) -> None:
         """`touch` includes a replica in the coming pass."""
-        self._store_id: Final = store_id
-        self._address: Final = oracle_address(worker_id)
+        self._requests: Final = OracleRequests(store_id, incarnation, NO_TERM, oracle_address(worker_id))
         self._replicas: Final = replicas
         self._touch: Final = touch
 
         self.waiting: dict[RegionId, Replica] = {}
         """Leaders with writes for the next request."""
         self._asked: dict[RegionId, Replica] = {}  # leaders with writes in the request in flight
-        self._number = int(incarnation)
         self._count = 0  # timestamps in the request in flight; 0: there is no request
         self._asked_ms = 0
-        self._sent_ms = 0
-        self._sent_for = RegionId(0)
         self.is_silent = False
         """Whether the oracle does not answer."""
         self._refused_ms = 0
-        self._oracle_store = StoreId(0)  # the store that has sent the last grant; 0: unknown
         self._granted: list[Replica] = []  # leaders whose entries the next request waits for
         self._hold_until_ms = 0
 
@@ -98,7 +90,7 @@ class WriteTimestamps:
         if not self.is_silent or not replica.leads:
             return None
         self._refused_ms = now_ms
-        self._repeat(replica.region_id, effects, now_ms)
+        self._requests.repeat(replica.region, effects, now_ms)
         return SILENT
 
     def ask(self, effects: Effects, now_ms: int) -> None:
@@ -112,18 +104,16 @@ class WriteTimestamps:
                 self._asked[region_id] = replica
                 self._count += count
         if self._count:
-            self._number += 1
             self._asked_ms = now_ms
-            self._send(next(iter(self._asked)), effects, now_ms)
+            self._requests.send(next(iter(self._asked)), self._count, effects, now_ms)
 
     def receive(self, grant: PeerTsoGrant, effects: Effects, now_ms: int) -> None:
         """Give the timestamps of a grant to the writes of its request."""
-        if grant.version != self._number or not self._count:
+        if not self._count or not self._requests.accept(grant):
             return
         asked, self._asked, is_shared = self._asked, {}, grant.count < self._count
         self._count = 0
         self.is_silent = False
-        self._oracle_store = grant.store_id
         # The oracle limits the size of a grant. The remaining writes share its last timestamp.
         last = grant.ts + (max(1, grant.count) - 1) * TS_STEP
         timestamps = chain(range(grant.ts, last, TS_STEP), repeat(last))
@@ -154,10 +144,10 @@ class WriteTimestamps:
             if now_ms - self._refused_ms >= FORGET_MS:
                 self._count = 0
                 self.is_silent = False
-            elif self._sent_for in self._replicas:
-                self._repeat(self._sent_for, effects, now_ms)
+            elif named := self._replicas.get(self._requests.region_id):
+                self._requests.repeat(named.region, effects, now_ms)
         elif region_ids := [one for one in self._asked | self.waiting if one in self._replicas]:
-            self._repeat(region_ids[0], effects, now_ms)
+            self._requests.repeat(self._replicas[region_ids[0]].region, effects, now_ms)
 
     def _holds(self, now_ms: int) -> bool:
         """Whether the next request waits for entries with the timestamps of the last grant."""
@@ -167,20 +157,3 @@ class WriteTimestamps:
                     return True
         self._granted = []
         return False
-
-    def _repeat(self, region_id: RegionId, effects: Effects, now_ms: int) -> None:
-        if now_ms - self._sent_ms >= REPEAT_MS:
-            self._oracle_store = StoreId(0)
-            self._send(region_id, effects, now_ms)
-
-    def _send(self, region_id: RegionId, effects: Effects, now_ms: int) -> None:
-        """Send the request to the oracle's store, or to this node's manifest, which answers or forwards it. The request
-        names `region_id`, so that the router can deliver another store's reply to this worker."""
-        self._sent_ms = now_ms
-        self._sent_for = region_id
-        request = PeerTsoRequest(self._store_id, region_id, NO_TERM, self._number, self._count)
-        frame = encode(Kind.PEER_TSO, 0, GROUP_ZERO, encode_body(request))
-        if self._oracle_store and self._oracle_store != self._store_id:
-            effects.to_store(self._oracle_store, frame)
-        else:
-            effects.local.append((self._address, frame))

@@ -12,7 +12,8 @@ from nokv.proto.ids import LATEST, TS_STEP, RegionId, StoreId, Ts, ts_of
 from nokv.proto.region import FIRST_EPOCH
 from nokv.proto.replication import command
 from nokv.proto.replication.link import TO_ROUTER
-from nokv.workers.timestamps.write_timestamps import FORGET_MS, HOLD_MS, NO_TERM, REPEAT_MS, SILENCE_MS, SILENT
+from nokv.workers.timestamps.oracle_requests import REPEAT_MS
+from nokv.workers.timestamps.write_timestamps import FORGET_MS, HOLD_MS, NO_TERM, SILENCE_MS, SILENT
 from tests.server.workers.cluster import Cluster, Store, region
 
 Token = tuple[bytes, int]
@@ -200,7 +201,7 @@ def test_a_lost_request_is_repeated() -> None:
     scene = Scene()
     write = scene.add()
 
-    scene.cluster.until(lambda: len(scene.requests) == 2)
+    scene.cluster.until(lambda: len(scene.requests) > 1)
 
     assert scene.grant() + 1 == scene.reply(write).commit_ts
 

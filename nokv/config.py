@@ -135,8 +135,8 @@ class NodeSection(Struct, frozen=True, forbid_unknown_fields=True):
     """Ids of stores in the topology file for which a new cluster does not wait, such as 3 or 4,5. Remove it once the
     cluster runs: with it, nodes that have lost their data may found a second, empty cluster."""
     hold_data_format: bool = False
-    """Let a new cluster begin with data format 7 instead of the newest format, so that nodes can go back to 0.10 until
-    `nokv-node ctl data-format --raise`. An upgraded cluster keeps its format anyway, but rises to 7 by itself."""
+    """Let a new cluster begin with the lowest data format that accepts writes, so that nodes can go back to the last
+    release until `nokv-node ctl data-format --raise`. In this version, that format is also the newest one, 8."""
     memory_bytes: Annotated[int, Traits(useful=("128M", "16T"), may_be_zero=True)] = 0
     """Memory that all processes of the node may use together. It determines the default of `node.buffer_bytes`. 0: the
     limit of the node's cgroup at its start, if there is one."""

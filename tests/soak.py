@@ -202,7 +202,7 @@ def chaos(rng: Random) -> Iterator[Command]:
 def upgrade(rng: Random) -> Iterator[Command]:
     """Upgrade a real cluster under load from the last release, and resume watches across a downgrade."""
     yield *CLUSTER_TESTS, "upgrade"
-    yield *CLUSTER_TESTS, "upgrade", "--data-format", "4"
+    yield *CLUSTER_TESTS, "upgrade", "--data-format", "7"
     yield *CLUSTER_TESTS, "resumed-watches", "--seed", str(rng.randrange(SEED_MAX))
 
 

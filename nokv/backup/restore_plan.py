@@ -52,7 +52,6 @@ class Restored(Struct, frozen=True):
 
     - `kept` and `deleted` count the keys of the cluster that the backup lacks.
     - `jump_ms` says how far the oracle was moved forward.
-    - `delayed` is always 0, because a restore keeps the exact expiry times.
     - `missing` lists the ranges about which the backup knows nothing.
     - `lead_ms` says how far the times of the backup are ahead of the nodes' clocks.
     """
@@ -64,7 +63,6 @@ class Restored(Struct, frozen=True):
     kept: int
     deleted: int
     jump_ms: int
-    delayed: int
     missing: tuple[KeyRange, ...]
     lead_ms: int
 
@@ -248,7 +246,6 @@ async def plan_restore(
         kept=changes.kept,
         deleted=changes.deleted,
         jump_ms=timing.jump_ms,
-        delayed=0,
         missing=tuple(_selected(selection, index.missing)),
         lead_ms=source.lead_ms,
     )

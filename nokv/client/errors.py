@@ -17,7 +17,7 @@ from nokv.client.base.forks import is_forked
 from nokv.proto import errors as wire
 from nokv.proto.access import is_denial, is_throttling
 from nokv.proto.fixed_texts import QUOTA
-from nokv.proto.formats import HOLD_SETTING, RAISE_COMMAND
+from nokv.proto.formats import RAISE_COMMAND
 from nokv.proto.region import printable
 from nokv.proto.replication.region_changes import ChangeRefusalReason
 from nokv.proto.stores import StoreRefusalReason
@@ -509,8 +509,8 @@ class UpgradeRequiredError(NokvError):
     """The call needs a feature that the cluster can use only when all its nodes are upgraded and running.
 
     `data_format` is the format that the feature needs. As far as they are known, `outdated` has the ids of the stores
-    that run an older version, `silent` lists the stores that do not answer, and `holding` lists the stores that hold
-    the format until an operator raises it.
+    that run an older version, and `silent` lists the stores that do not answer. `holding` is empty, because
+    `node.hold_data_format` does not prevent `raise_data_format`.
     """
 
     default_code = "upgrade_required"
@@ -661,17 +661,12 @@ def _upgrade_error(detail: wire.FormatTooLow) -> UpgradeRequiredError:
     text = f"this call needs data format {detail.needed}"
     if detail.outdated or detail.silent:
         text += ", so all nodes must be upgraded first"
-    elif not detail.holding:
+    else:
         text += f": run `{RAISE_COMMAND}`"
     if detail.outdated:
         text += f"; an older version runs on {_stores_text(detail.outdated)}"
     if detail.silent:
         text += f"; no heartbeats come from {_stores_text(detail.silent)}: start or decommission nodes that are down"
-    if detail.holding:
-        text += (
-            f"; the setting {HOLD_SETTING} of {_stores_text(detail.holding)} holds the format: when no node has to go "
-            f"back to the old version, run `{RAISE_COMMAND}`"
-        )
     return UpgradeRequiredError(
         text, data_format=detail.needed, outdated=detail.outdated, silent=detail.silent, holding=detail.holding
     )

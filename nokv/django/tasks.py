@@ -24,7 +24,7 @@ from django.tasks.signals import task_enqueued
 from django.utils import timezone
 
 from nokv.client._sync.client import Client
-from nokv.client._sync.interface import refuse_in_transaction
+from nokv.client._sync.interface import known_limits, refuse_in_transaction
 from nokv.client._sync.transactions.txn import Txn
 from nokv.client.errors import LimitError, UsageError
 from nokv.client.limits import Duration
@@ -39,7 +39,6 @@ from nokv.django.results import (
     result_of,
     split_result_id,
 )
-from nokv.proto.formats import OUTCOMES_FORMAT
 from nokv.recipes import JobNotFoundError, Queue
 from nokv.recipes._sync.jobs.job_writes import now_ms
 from nokv.recipes.arguments import checked_delay
@@ -299,10 +298,10 @@ def _check_limits(db: Client, call: Call, at: datetime | None) -> None:
     """Raise the errors that `put` would raise only after the SQL commit."""
     if at is not None:
         checked_delay("the time until run_after", max(at - datetime.now(UTC), timedelta()))
-    db.require_format(OUTCOMES_FORMAT)  # the client knows the cluster's limits after this
     size = len(JSON.encode(call))
-    if size > db.limits.value_bytes_max:
-        raise LimitError("value_bytes_max", db.limits.value_bytes_max, size)
+    limit = known_limits(db).value_bytes_max
+    if size > limit:
+        raise LimitError("value_bytes_max", limit, size)
 
 
 def _open_databases() -> set[Any]:

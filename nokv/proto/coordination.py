@@ -1,4 +1,4 @@
-"""The messages of a commit that the leader of its primary coordinates. They need COORDINATING_FORMAT.
+"""The messages of a commit that the leader of its primary coordinates.
 
 The reply to a CoordinatedRequest is one of these:
 

@@ -190,9 +190,8 @@ class ServerFault(Struct, array_like=True, frozen=True, tag=24):
 class FormatTooLow(Struct, array_like=True, frozen=True, tag=25):
     """The request needs a data format that the cluster does not have (nokv.proto.formats).
 
-    If a worker sends this error, the client asks group 0 to raise the format. If group 0 sends it, the error is final
-    and names the stores that prevent the higher format: `outdated` stores do not know the format, `silent` stores send
-    no heartbeats, and `holding` stores wait for an operator to raise the format.
+    The error is final if it names the stores that prevent the higher format: `outdated` stores do not know the format,
+    and `silent` stores send no heartbeats. No node of this version fills `holding`.
     """
 
     needed: int

@@ -16,13 +16,9 @@ from nokv.proto.ids import StoreId
 
 FIRST_FORMAT: Final = 1
 """The format that a process assumes until it has learned the format of its cluster."""
-SERVING_FORMAT: Final = 7
+SERVING_FORMAT: Final = 8
 """The lowest format at which a cluster accepts writes. Clients assume it, and HOLD_SETTING does not apply below it."""
-COORDINATING_FORMAT: Final = 8
-"""The format from which leaders coordinate small commits over several regions, prewrites carry conditions, leases on
-definitions hold in real time, and atomic operations give a new key a lifetime."""
-OUTCOMES_FORMAT: Final = 8
-"""The format from which queues have priorities, outcomes and hooks for dead jobs."""
+COORDINATING_FORMAT: Final = SERVING_FORMAT
 NEWEST_FORMAT: Final = 8
 """The highest format that this version knows."""
 HOLD_SETTING: Final = "node.hold_data_format"
@@ -52,7 +48,7 @@ class NodeFormats(Struct, array_like=True, frozen=True):
     withheld: int = 0
     """The highest format that the node really knows, if HOLD_SETTING makes `known` report a lower one. Otherwise 0."""
     released: int = 0
-    """The part of `wanted` to which HOLD_SETTING does not apply: SERVING_FORMAT, or what an operator has requested."""
+    """Equal to `wanted`. Nodes of 0.11 with HOLD_SETTING follow only this field."""
 
     @property
     def highest(self) -> int:
@@ -74,8 +70,8 @@ class RaiseFormatRequest(Struct, array_like=True, frozen=True):
 
     If the cluster already has this format, any node replies.
 
-    Otherwise group 0's leader refuses with FormatTooLow, or with ServerIsBusy until the format is recorded. With
-    `by_operator`, the format is raised even if nodes hold it (HOLD_SETTING).
+    Otherwise group 0's leader refuses with FormatTooLow, or with ServerIsBusy until the format is recorded.
+    Clients set `by_operator`, without which a leader of 0.11 refuses to raise a format that nodes hold (HOLD_SETTING).
     """
 
     data_format: int

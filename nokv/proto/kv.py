@@ -367,7 +367,7 @@ class Mutation(Struct, array_like=True, frozen=True, forbid_unknown_fields=True,
     """A change of one key.
 
     For a PUT or INSERT, `ttl_ms` is the time to live of the value after its commit, or 0 if the value does not expire.
-    An UPDATE keeps the expiry. From data format 8 on, it may have a `ttl_ms`, which applies if the key has no value.
+    An UPDATE keeps the expiry. It may have a `ttl_ms`, which applies if the key has no value.
 
     Older nodes refuse unknown fields, even with a default value. So a new feature adds a type to an existing field,
     like `Until`, instead of adding a field.
@@ -533,7 +533,7 @@ class PrewriteUpdatesReply(PrewriteReply, frozen=True):
 
 
 class LeaseCommand(PrewriteRequest, frozen=True):
-    """The prewrite of a pinned lock on the primary (nokv.mvcc.two_phase.lease). Needs data format 8.
+    """The prewrite of a pinned lock on the primary (nokv.mvcc.two_phase.lease).
 
     It takes the place of the lease whose start_ts is `replaces`. Only a region's leader proposes this command, and no
     client can send it.
@@ -700,7 +700,7 @@ class AtomicRequest(Struct, array_like=True, frozen=True, forbid_unknown_fields=
     `operand` is the integer, the bytes to append, or the new value. A new value of None deletes the key. For
     COMPARE_AND_SET, `expect` is the value that the key must have, or None if it must have no value. For COMPARE_AND_SET
     and TOUCH, `ttl_ms` is the lifetime of the new value after its commit. All other operations keep the expiry of the
-    value. From data format 8 on, ADD may have a `ttl_ms`, which applies if the key has no value.
+    value. ADD may have a `ttl_ms`, which applies if the key has no value.
 
     Repeating the request with the same start_ts returns the first reply. WriteConflict means that the request had no
     effect, and will never have one with this start_ts.

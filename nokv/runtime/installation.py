@@ -59,7 +59,7 @@ class RunningCode(Struct, frozen=True):
     supervisor: str
     digest: str
     restarts_node: bool
-    """Always true. The processes of 0.10 require the field, and read the record in a downgrade."""
+    """Always true. The processes of 0.11 require the field, and read the record in a downgrade."""
 
 
 def digest(package: Path = _PACKAGE) -> str:

@@ -30,18 +30,15 @@ from nokv.mvcc.validate import validate
 from nokv.proto import errors
 from nokv.proto.control import TransferLeaderReply, TransferLeaderRequest
 from nokv.proto.coordination import CoordinatedRequest
-from nokv.proto.formats import COORDINATING_FORMAT, SERVING_FORMAT
+from nokv.proto.formats import SERVING_FORMAT
 from nokv.proto.frame import DECODE_ERRORS, HEADER_BYTES, Frame, Kind, encode, encode_body
 from nokv.proto.ids import LATEST, RegionId, StoreId, Ts
 from nokv.proto.kv import (
     PLAIN_KINDS,
     READ_KINDS,
     STAMPED_KINDS,
-    AtomicOp,
-    AtomicRequest,
     BatchGetRequest,
     ChangesRequest,
-    CheckedPrewriteRequest,
     CheckedScan,
     CheckTxnStatusRequest,
     DecidingRequest,
@@ -49,8 +46,6 @@ from nokv.proto.kv import (
     GetRequest,
     KvRequest,
     LookupRequest,
-    MutationOp,
-    OnePhaseRequest,
     PrewriteRequest,
     ReadMode,
     ReadRequest,
@@ -104,7 +99,6 @@ FIXARRAY: Final = 0x90
 OUTDATED_CLIENT: Final = errors.InvalidArgument(
     "client", "this client or Redis gateway could damage data that it does not know; upgrade it to NoKV 0.10 or later"
 )
-NOT_COORDINATING: Final = errors.ServerIsBusy(f"the region's leader waits for data format {COORDINATING_FORMAT}")
 
 _transfer_decoder: Final = msgspec.msgpack.Decoder(TransferLeaderRequest)
 
@@ -124,21 +118,6 @@ def mvcc_limits(config: NodeConfig) -> Limits:
         scan_pairs_max=limits.scan_page_keys_max,
         scan_bytes_max=limits.scan_page_bytes,
     )
-
-
-def _needs_coordinating_format(write: IncomingWrite) -> bool:
-    """Whether a node that knows only SERVING_FORMAT would apply the write differently."""
-    match request := write.footprint.request:
-        case CheckedPrewriteRequest():
-            return True
-        case AtomicRequest():
-            return request.op is AtomicOp.ADD and request.ttl_ms != 0
-        case OnePhaseRequest() | PrewriteRequest():
-            return any(mutation.ttl_ms for mutation in request.mutations if mutation.op is MutationOp.UPDATE)
-        case SequenceRequest() if request.claim is not None:
-            return any(mark.ttl_ms for mark in request.claim.marks if mark.op is MutationOp.UPDATE)
-        case _:
-            return False
 
 
 def _format_refusal(problem: Problem | None) -> errors.ErrorDetail:
@@ -236,8 +215,6 @@ class Admission:
     def _coordinator_refusal(self, replica: Replica, now_ms: int) -> errors.ErrorDetail | None:
         if not replica.leads:
             return replica.not_leader()
-        if self._state.data_format < COORDINATING_FORMAT:
-            return NOT_COORDINATING
         if self._state.is_shutting_down and len(replica.region.peers) > 1:
             return errors.ShuttingDown(self._store_id)
         return self._timestamps.silent_oracle_refusal(replica, now_ms)
@@ -379,8 +356,6 @@ class Admission:
         replica = write.replica
         if type(write.footprint.request) is GcRequest and not self._host.config.gc.by_clients:
             return errors.InvalidArgument("kind", "gc.by_clients is off, so clients cannot request garbage collection")
-        if self._state.data_format < COORDINATING_FORMAT and _needs_coordinating_format(write):
-            return NOT_COORDINATING
         if refusal := self._space.full_disk_refusal(write):
             return refusal
         if self._state.is_shutting_down and replica.leads and len(replica.region.peers) > 1:

@@ -180,7 +180,7 @@ def test_a_run_without_any_of_the_chosen_faults_is_void() -> None:
 def test_a_report_has_the_command_that_repeats_the_run() -> None:
     """The command is one line and contains all options on which the run depends."""
     assert replay(7, Job()) == "./run sim --seeds 7 --trace"
-    assert replay(7, Job(data_format=7)) == "./run sim --seeds 7 --trace --format 7"
+    assert replay(7, Job(data_format=8)) == "./run sim --seeds 7 --trace --format 8"
     assert replay(7, Job(faults="")) == "./run sim --seeds 7 --trace --faults ''"
     job = Job("bank", "net", 5, "read-index-skipped")
     wanted = "./run sim --seeds 7 --trace --workload bank --faults net --mutant read-index-skipped --seconds 5"

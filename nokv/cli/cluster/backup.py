@@ -553,7 +553,7 @@ def _plan_text(plan: RestorePlan) -> str:
 
 def _emit_restored(folder: Location, done: Restored, plan: RestorePlan, *, dry_run: bool) -> None:
     fields = {"folder": str(folder), "keys": done.keys, "expired": done.expired, "chain": done.chain}
-    counts = {"kept": done.kept, "deleted": done.deleted, "jump_ms": done.jump_ms, "delayed": done.delayed}
+    counts = {"kept": done.kept, "deleted": done.deleted, "jump_ms": done.jump_ms}
     missing = [{"start": encode(keys.start), "end": encode(keys.end)} for keys in done.missing]  # empty end: no bound
     moment = {"at": done.chain[-1], "time": time_of(done.chain[-1]), "missing": missing}
     planned = {"overwritten": plan.overwritten, "first_deleted": list(map(encode, plan.first_deleted))}

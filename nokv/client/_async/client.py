@@ -50,7 +50,6 @@ from nokv.client.errors import (
     Parts,
     ProtocolError,
     UsageError,
-    error_of,
 )
 from nokv.client.expiry_clock import ExpiryClock, local_clock
 from nokv.client.hooks import Hooks, client_hooks
@@ -85,8 +84,6 @@ from nokv.client.transactions.txn_function import take_isolation
 from nokv.client.transactions.write import ConditionError, Declined, PendingWrite, Write, check_size
 from nokv.commits.attempt import CommitAttempt
 from nokv.commits.requests import RegionRequest
-from nokv.proto.errors import FormatTooLow
-from nokv.proto.formats import COORDINATING_FORMAT
 from nokv.proto.frame import Kind
 from nokv.proto.gateway_keys import PLACEHOLDER
 from nokv.proto.ids import LATEST, Ts, physical_ms
@@ -424,7 +421,7 @@ class AsyncClient:
         since: int | datetime | None = None,
         previous: bool = False,
         progress: bool = False,
-        batches: Literal[True, "whole"],
+        batches: Literal[True],
     ) -> AsyncWatch[tuple[Change[bytes, bytes], ...]]: ...
     def watch(
         self,
@@ -435,7 +432,7 @@ class AsyncClient:
         since: int | datetime | None = None,
         previous: bool = False,
         progress: bool = False,
-        batches: bool | Literal["whole"] = False,
+        batches: bool = False,
     ) -> AsyncWatch[Change[bytes, bytes]] | AsyncWatch[tuple[Change[bytes, bytes], ...]]:
         """The changes of the key `start`, of `start <= key < end`, or of all keys with `prefix`, as they happen.
 
@@ -812,24 +809,12 @@ class AsyncClient:
 
         Args:
             ttl: if this call creates the key, the seconds until it expires. A key that has expired is created again.
-                Below data format 8, such a call is a transaction, which takes more requests.
 
         Raises:
             WrongTypeError: the value is not such an integer, or the sum does not fit.
             NokvError: as for `put`.
         """
-        if ttl is None:
-            return await self._integer_operation("add", AtomicOp.ADD, key, n)
-
-        ttl_ms = checked_ttl(ttl)
-        key = checked_key(key)
-        n = checked_integer(n)
-        if not self._session.knows_limits:
-            await self.connect()
-        if self._session.limits.data_format >= COORDINATING_FORMAT:
-            return await self._integer_operation("add", AtomicOp.ADD, key, n, ttl_ms)
-        attempts = self.attempts(timeout=self._timeout_s, isolation="serializable")
-        return await attempts.run(_add_and_read, key, n, ttl)
+        return await self._integer_operation("add", AtomicOp.ADD, key, n, checked_ttl(ttl))
 
     async def min(self, key: BytesLike, n: int) -> int:
         """Set an integer key to `n` if `n` is lower than its value, or if it has none. Returns the resulting value.
@@ -890,7 +875,7 @@ class AsyncClient:
 
     async def write_if(self, write: PendingWrite, *conditions: Condition) -> int | None:
         """Like `commit`, but returns None if a condition does not hold, or if one request cannot check the conditions:
-        the keys lie in several regions, or the cluster has an older data format."""
+        the keys lie in several regions."""
         whole = Write(write.mutations, conditions)
         write.progress = whole.progress
         with suppress(ConditionError):
@@ -944,7 +929,7 @@ class AsyncClient:
         An item can be claimed only when the timestamp in its key has passed.
 
         Concurrent calls get different keys and do not conflict. This request and a concurrent transaction that locks
-        `receipt` cannot both commit. Returns None if the keys span regions or the data format is below 4.
+        `receipt` cannot both commit. Returns None if the keys span regions.
 
         `names` lists the candidate items if they lie in another region than their marks. See `needs_listing` and
         `Claim.listed_ts`.
@@ -975,21 +960,6 @@ class AsyncClient:
             ctx, [RegionRequest(Kind.KV_AWAIT_CHANGE, route, body)], due
         )
         return ctx.decode(decode_await_reply, reply) if code == Kind.OK else AwaitChangeReply(changed=code != NO_ANSWER)
-
-    async def require_format(self, data_format: int) -> None:
-        """Check that the cluster has this data format. That takes no request if the client knows it already.
-
-        Raises:
-            UpgradeRequiredError: the cluster has a lower format.
-            NokvError: the cluster cannot be reached.
-        """
-        if self._session.limits.data_format < data_format:
-            await self.connect()
-        if self._session.limits.data_format < data_format:
-            self._session.limits_due = 0.0
-            await self._sender.refresh_limits()
-        if self._session.limits.data_format < data_format:
-            raise error_of(FormatTooLow(data_format))
 
     async def needs_listing(self, mark: bytes, item: bytes) -> bool:
         """Whether a `claim` needs `names`, because the keys `item` and `mark` lie in different regions.
@@ -1034,10 +1004,3 @@ class AsyncClient:
         ctx.is_in_transaction = True
         ctx.weight = TRANSACTION_WEIGHT
         return ctx
-
-
-async def _add_and_read(tx: AsyncTxn, key: bytes, n: int, ttl: Duration) -> int:
-    await tx.add(key, n, ttl=ttl)
-    total = await tx.get(key)
-    assert total is not None
-    return int(total)

@@ -13,6 +13,7 @@ from nokv.client.calls.contention import tenant
 from nokv.client.connections.async_net import across_loops, current_owner, let_others_run
 from nokv.client.deadline import block_deadline
 from nokv.client.key_range import KeyRange
+from nokv.client.limits import Limits
 from nokv.client.watching.delivery import Decode
 from nokv.proto.ids import Ts
 
@@ -24,6 +25,7 @@ __all__ = [
     "Decode",
     "across_loops",
     "count_pairs",
+    "known_limits",
     "lanes_of",
     "let_others_run",
     "may_have_changed",
@@ -47,6 +49,13 @@ async def run_shared(db: AsyncClient, name: str, work: Callable[[], Awaitable[No
         await work()
 
     await db._net.run_shared(name, run, due=min(db._net.now() + timeout_s, block_deadline()))
+
+
+async def known_limits(db: AsyncClient) -> Limits:
+    """The limits of the cluster. Only a client that has never connected sends a request. Raises as `connect`."""
+    if not db._session.knows_limits:
+        await db.connect()
+    return db.limits
 
 
 async def parts_of(db: AsyncClient, keys: KeyRange, timeout_s: float) -> list[KeyRange]:

@@ -369,7 +369,7 @@ class AsyncSpaceCalls[K, V](AsyncView, SpaceEncoding[K, V]):
         since: int | datetime | None = None,
         previous: bool = False,
         progress: bool = False,
-        batches: Literal[True, "whole"],
+        batches: Literal[True],
         errors: OnCodecError = "strict",
     ) -> AsyncWatch[tuple[Change[K, V], ...]]: ...
     def watch(
@@ -381,7 +381,7 @@ class AsyncSpaceCalls[K, V](AsyncView, SpaceEncoding[K, V]):
         since: int | datetime | None = None,
         previous: bool = False,
         progress: bool = False,
-        batches: bool | Literal["whole"] = False,
+        batches: bool = False,
         errors: OnCodecError = "strict",
     ) -> AsyncWatch[Change[K, V]] | AsyncWatch[tuple[Change[K, V], ...]]:
         """The changes of the key `start`, of `start <= key < end`, or of the whole space, as they happen.

@@ -16,6 +16,7 @@ from nokv.client.calls.contention import tenant
 from nokv.client.connections.blocking_net import across_loops, current_owner, let_others_run
 from nokv.client.deadline import block_deadline
 from nokv.client.key_range import KeyRange
+from nokv.client.limits import Limits
 from nokv.client.watching.delivery import Decode
 from nokv.proto.ids import Ts
 
@@ -27,6 +28,7 @@ __all__ = [
     "Decode",
     "across_loops",
     "count_pairs",
+    "known_limits",
     "lanes_of",
     "let_others_run",
     "may_have_changed",
@@ -50,6 +52,13 @@ def run_shared(db: Client, name: str, work: Callable[[], None], timeout_s: float
         work()
 
     db._net.run_shared(name, run, due=min(db._net.now() + timeout_s, block_deadline()))
+
+
+def known_limits(db: Client) -> Limits:
+    """The limits of the cluster. Only a client that has never connected sends a request. Raises as `connect`."""
+    if not db._session.knows_limits:
+        db.connect()
+    return db.limits
 
 
 def parts_of(db: Client, keys: KeyRange, timeout_s: float) -> list[KeyRange]:

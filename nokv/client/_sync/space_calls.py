@@ -372,7 +372,7 @@ class SpaceCalls[K, V](View, SpaceEncoding[K, V]):
         since: int | datetime | None = None,
         previous: bool = False,
         progress: bool = False,
-        batches: Literal[True, "whole"],
+        batches: Literal[True],
         errors: OnCodecError = "strict",
     ) -> Watch[tuple[Change[K, V], ...]]: ...
     def watch(
@@ -384,7 +384,7 @@ class SpaceCalls[K, V](View, SpaceEncoding[K, V]):
         since: int | datetime | None = None,
         previous: bool = False,
         progress: bool = False,
-        batches: bool | Literal["whole"] = False,
+        batches: bool = False,
         errors: OnCodecError = "strict",
     ) -> Watch[Change[K, V]] | Watch[tuple[Change[K, V], ...]]:
         """The changes of the key `start`, of `start <= key < end`, or of the whole space, as they happen.

@@ -124,8 +124,8 @@ class Session:
         """Why the client must not use a node, or None."""
         if reply.protocol != VERSION:
             return _other_protocol(reply.protocol)
-        if not reply.reads_passes:
-            return ProtocolError(f"the node runs NoKV {reply.version}: upgrade the nodes to 0.10 or later first")
+        if not reply.reads_passes or reply.version.startswith("0.10."):  # such a node does not know SERVING_FORMAT
+            return ProtocolError(f"the node runs NoKV {reply.version}: upgrade the nodes to 0.11 or later first")
         if self.cluster_id and reply.cluster_id != self.cluster_id:
             text = f"the node belongs to cluster {reply.cluster_id}, not to {self.cluster_id}"
             return ProtocolError(text, code="cluster_mismatch", ours=self.cluster_id, theirs=reply.cluster_id)

@@ -5,15 +5,12 @@ Both clients use it: the asynchronous one in its event loop, the blocking one in
 
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, Final, Literal
+from typing import Any, Final
 
 from msgspec import Struct
 
 from nokv.client.errors import CodecError
 from nokv.client.results import Change
-
-Batches = bool | Literal["whole"]
-"""The argument `batches` of a watch. "whole" means the same as True."""
 
 
 class Commit(Struct, frozen=True, gc=False):
@@ -37,7 +34,7 @@ class Delivery[T]:
     """Hands out the changes of one watch. T is the type of a result: a `Change`, or with `batches` a tuple of
     changes."""
 
-    def __init__(self, *, batches: Batches, decode: Decode | None = None) -> None:
+    def __init__(self, *, batches: bool, decode: Decode | None = None) -> None:
         self._batches: Final = batches
         self._decode: Final = decode
         self._commits: deque[Commit] = deque()

@@ -14,8 +14,8 @@ format is raised only when such an older program can never run again.
 
 - The formats of directories and of the cluster never decrease. So an old report is still true, and a new leader or a
   repeated request can continue after any step.
-- A store with the setting `node.hold_data_format` prevents step 2, unless an operator has made the request. Its new
-  directory gets only SERVING_FORMAT.
+- The new directory of a store with the setting `node.hold_data_format` gets only SERVING_FORMAT. So a new cluster with
+  such a store needs step 2.
 - Every store that has not left must have the format. This includes a store without replicas, because it may get
   replicas later.
 - An older program cannot come back with another data directory, which would lack the raised format. Group 0 refuses to
@@ -47,25 +47,17 @@ class Obstacles(Struct, frozen=True):
     """Stores that send no heartbeats."""
     starting: tuple[StoreId, ...]
     """Stores that have not reported yet which format they know."""
-    holding: tuple[StoreId, ...]
-    """Stores that wait for an operator to raise the format."""
 
     def __bool__(self) -> bool:
-        return bool(self.outdated or self.silent or self.starting or self.holding)
+        return bool(self.outdated or self.silent or self.starting)
 
 
 def obstacles_to(
-    data_format: int,
-    stores: Iterable[StoreId],
-    heartbeats: Heartbeats,
-    *,
-    by_operator: bool,
-    since_ms: int,
-    now_ms: int,
+    data_format: int, stores: Iterable[StoreId], heartbeats: Heartbeats, *, since_ms: int, now_ms: int
 ) -> Obstacles:
     """The stores that keep the cluster below a format. `since_ms` is the time at which this process began to receive
     heartbeats."""
-    outdated, silent, starting, holding = (list[StoreId]() for _ in range(4))
+    outdated, silent, starting = (list[StoreId]() for _ in range(3))
     for store_id in stores:
         seen = heartbeats.store(store_id)
         formats, seen_ms = (_NOT_REPORTED, since_ms) if seen is None else (seen.heartbeat.node.formats, seen.seen_ms)
@@ -77,9 +69,7 @@ def obstacles_to(
             silent.append(store_id)
         elif not formats.known:
             starting.append(store_id)
-        elif formats.withheld and not by_operator:
-            holding.append(store_id)
-    return Obstacles(tuple(outdated), tuple(silent), tuple(starting), tuple(holding))
+    return Obstacles(tuple(outdated), tuple(silent), tuple(starting))
 
 
 def common_format(stores: Iterable[StoreId], heartbeats: Heartbeats) -> int:

@@ -154,7 +154,7 @@ class Keyspace:
         chunks.
         """
         self.has_met_limit = False
-        """Whether a higher limit or data format in `limits` would have changed a result or its stored form."""
+        """Whether a higher limit in `limits` would have changed a result or its stored form."""
         self._is_blind = False
         """Whether names are overwritten without any read."""
 

@@ -61,7 +61,7 @@ class FormatDriver:
         Args:
             format_of_workers: returns the highest format that all workers know, or 0 until each worker has reported.
                 This process can know a higher format, if it has restarted after a new version was installed.
-            holds: whether only an operator may raise the format above SERVING_FORMAT.
+            holds: whether the node has `node.hold_data_format`, which its status then shows.
             is_new_cluster: whether this store is a founder of a cluster that has had no leader yet.
         """
         self._state: Final = state
@@ -81,7 +81,7 @@ class FormatDriver:
         """Why the cluster stays below SERVING_FORMAT."""
         self._format_at_start: Final = state.data_format
         self._cluster = FIRST_FORMAT
-        self._wanted = self._released = 0
+        self._wanted = 0
         self._announced = self._state_to_announce()
 
     @property
@@ -91,8 +91,7 @@ class FormatDriver:
         known, withheld = (self._directory, known) if self._holds and known > self._directory else (known, 0)
         least = SERVING_FORMAT if self._has_seen_older_directory and self._cluster < SERVING_FORMAT else 0
         wanted = max(least, self._wanted)
-        released = max(least, self._released)
-        return NodeFormats(known, self._directory, self._cluster, wanted, withheld, released)
+        return NodeFormats(known, self._directory, self._cluster, wanted, withheld, released=wanted)
 
     @property
     def _known(self) -> int:
@@ -103,11 +102,9 @@ class FormatDriver:
         return {Kind.RAISE_FORMAT: Handler(RaiseFormatRequest, self._raise_for_client)}
 
     def _raise_for_client(self, call: ClientCall, request: RaiseFormatRequest) -> RaiseFormatReply | errors.ErrorDetail:
-        return self.request(request.data_format, call.caller.title, call.now_ms, by_operator=request.by_operator)
+        return self.request(request.data_format, call.caller.title, call.now_ms)
 
-    def request(
-        self, data_format: int, sender: str, now_ms: int, *, by_operator: bool = False
-    ) -> RaiseFormatReply | errors.ErrorDetail:
+    def request(self, data_format: int, sender: str, now_ms: int) -> RaiseFormatReply | errors.ErrorDetail:
         """Answer a RaiseFormatRequest, and begin to raise the format if all stores support it."""
         if data_format <= self._cluster:
             return RaiseFormatReply(self._cluster)
@@ -116,24 +113,22 @@ class FormatDriver:
         if not self._replica.serves_reads:
             return errors.ServerIsBusy("the leader of the control plane has just been elected", RETRY_MS)
         data_format = max(data_format, SERVING_FORMAT)
-        released = max(self._released, data_format if by_operator else 0)
-        obstacles = self._obstacles(data_format, released, now_ms)
-        if obstacles.outdated or obstacles.silent or obstacles.holding:
-            return errors.FormatTooLow(data_format, obstacles.outdated, obstacles.silent, obstacles.holding)
+        obstacles = self._obstacles(data_format, now_ms)
+        if obstacles.outdated or obstacles.silent:
+            return errors.FormatTooLow(data_format, obstacles.outdated, obstacles.silent)
         if obstacles.starting:
             return errors.ServerIsBusy(f"store {obstacles.starting[0]} has not reported its data format yet", RETRY_MS)
         if data_format > max(self._wanted, SERVING_FORMAT):
             self._wanted = data_format
-            cause = "an operator has requested it" if by_operator else "a request needs it"
+            cause = "an operator has requested it"
             self._journal.add(administration.FORMAT_REQUESTED, data_format=data_format, by=sender, cause=cause)
-        self._released = released
         return errors.ServerIsBusy(f"the data format is being raised to {data_format}", RETRY_MS)
 
     def refusal(self, now_ms: int) -> errors.ErrorDetail:
         """The answer to a request that must wait for SERVING_FORMAT."""
         if self.problem is None:
             return errors.ServerIsBusy(f"the data format is being raised to {SERVING_FORMAT}", RETRY_MS)
-        obstacles = self._obstacles(SERVING_FORMAT, 0, now_ms)
+        obstacles = self._obstacles(SERVING_FORMAT, now_ms)
         return errors.FormatTooLow(SERVING_FORMAT, obstacles.outdated, obstacles.silent)
 
     def observe(self, other: NodeFormats) -> None:
@@ -141,22 +136,22 @@ class FormatDriver:
         self._learn(other.cluster)
         if other.directory < SERVING_FORMAT and self._cluster < SERVING_FORMAT:
             self._has_seen_older_directory = True
-        self._follow_leader(other.wanted, other.released)
+        self._follow(other.wanted, self._known)
 
     def tick(self, now_ms: int) -> bool:
         """Raise the data directory to the format that group 0 has recorded, or that this leader wants. Returns whether
         other stores should get a heartbeat at once. Raises StorageError."""
         self._learn(self._state.data_format)
         if self._wanted and not self._can_raise(now_ms):
-            self._wanted = self._released = 0
-        self._follow_leader(self._wanted, self._released)
+            self._wanted = 0
+        self._follow(self._wanted, self._known)
         before = self._announced
         self._announced = self._state_to_announce()
         self._note_problem(now_ms)
         return self._announced != before
 
     def _state_to_announce(self) -> tuple[int, ...]:
-        return self._directory, self._cluster, self._wanted, self._released, self._has_seen_older_directory
+        return self._directory, self._cluster, self._wanted, self._has_seen_older_directory
 
     def command(self) -> RaiseFormat | None:
         """The command to propose at once, if this replica leads and the data directories of all stores have a higher
@@ -176,7 +171,7 @@ class FormatDriver:
     def _note_problem(self, now_ms: int) -> None:
         problem = None
         if self._cluster < SERVING_FORMAT and self._replica.leader:  # without a leader, the format may be unknown
-            problem = _problem_of(self._obstacles(SERVING_FORMAT, 0, now_ms))
+            problem = _problem_of(self._obstacles(SERVING_FORMAT, now_ms))
         if problem is not None and problem != self.problem:
             self._journal.add(administration.FORMAT_BLOCKED, cause=problem.cause, remedy=problem.remedy)
         self.problem = problem
@@ -185,14 +180,11 @@ class FormatDriver:
         """Whether the cluster still lacks the wanted format, and all stores can get it. If not, the attempt should end,
         because each node that raises its data directory can no longer return to the old version of NoKV."""
         is_missing = self._wanted > self._cluster and self._replica.leads
-        return is_missing and not self._obstacles(self._wanted, self._released, now_ms)
+        return is_missing and not self._obstacles(self._wanted, now_ms)
 
-    def _obstacles(self, data_format: int, released: int, now_ms: int) -> Obstacles:
+    def _obstacles(self, data_format: int, now_ms: int) -> Obstacles:
         stores = self._started_stores()
-        by_operator = data_format <= max(released, SERVING_FORMAT)
-        return obstacles_to(
-            data_format, stores, self._heartbeats, by_operator=by_operator, since_ms=self._since_ms, now_ms=now_ms
-        )
+        return obstacles_to(data_format, stores, self._heartbeats, since_ms=self._since_ms, now_ms=now_ms)
 
     def _stores(self) -> tuple[StoreId, ...]:
         return tuple(store.id for store in self._state.stores())
@@ -219,12 +211,6 @@ class FormatDriver:
         self._cluster = max(self._cluster, recorded)
         # A data directory that was restored from an older image can have a lower format than the cluster.
         self._follow(self._cluster, self._known)
-
-    def _follow_leader(self, wanted: int, released: int) -> None:
-        """Raise the data directory to the format that the leader wants. A node with `node.hold_data_format` accepts
-        only the format that an operator has requested (`released`). The node checks the setting itself, because the
-        leader may not have learned about the setting yet."""
-        self._follow(released if self._holds else wanted, self._known)
 
     def _follow(self, data_format: int, known: int) -> None:
         if self._directory < data_format <= known:

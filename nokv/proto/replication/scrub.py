@@ -1,5 +1,5 @@
 """Messages of the scrub, which checks the files of workers and compares replicas (nokv.workers.scrub). Nodes send them
-to each other only from SCRUB_FORMAT on."""
+to each other only from SERVING_FORMAT on."""
 
 from typing import Final
 

@@ -75,7 +75,7 @@ class LeaseReply(Struct, frozen=True):
     certain_ms: int = 0
     """How long the key certainly stays locked in real time, whatever the oracle's time does. 0 promises nothing.
 
-    It is sent as `min_commit_ts`, which nodes of 0.10 ignore in a lease.
+    It is sent as `min_commit_ts`.
     """
 
 

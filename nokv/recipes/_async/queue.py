@@ -20,7 +20,6 @@ from nokv.client.hooks import observed
 from nokv.client.limits import BytesLike, Duration, as_bytes, checked_seconds, checked_ttl, frozen
 from nokv.client.outcome import Outcome, report
 from nokv.client.spaces.codecs import Codec, Json
-from nokv.proto.formats import OUTCOMES_FORMAT
 from nokv.proto.ids import Ts, physical_ms
 from nokv.proto.kv import CLAIMED_ITEMS_MAX
 from nokv.proto.region import printable
@@ -235,8 +234,6 @@ class AsyncQueue[V](AsyncIterator[AsyncJob[V]]):
                 due=due,
                 replaces=replace,
             )
-            if due.lane or self._kept is not None:
-                await self._db.require_format(OUTCOMES_FORMAT)
             return (await self._add_labelled(tx, put)).decode()
         if replace:
             raise UsageError("replace=True needs the key of the job that it replaces")
@@ -255,7 +252,6 @@ class AsyncQueue[V](AsyncIterator[AsyncJob[V]]):
     async def _put_once(self, value: V, suffix: bytes, due: Due, tx: AsyncTxn | None) -> str:
         self._check_keeps("put(id=)")
         encoded = frozen(self._codec.encode(value))
-        await self._db.require_format(OUTCOMES_FORMAT)
         await self._add_labelled(
             tx, partial(put_by_id, histories=self._histories, suffix=suffix, value=encoded, due=due)
         )
@@ -293,11 +289,10 @@ class AsyncQueue[V](AsyncIterator[AsyncJob[V]]):
                 await add_job(tx, self._keys, suffix, encoded, due, label)
 
         tx = self._transaction(tx)
-        if due.lane or label is not None:
-            await db.require_format(OUTCOMES_FORMAT)
+        written = len(jobs) * keys_per_job
         if tx is not None:
             await add(tx)
-        elif (written := len(jobs) * keys_per_job) > db.limits.txn_keys_max:
+        elif written > db.limits.txn_keys_max and written > (await db.current_limits()).txn_keys_max:
             raise LimitError("txn_keys_max", db.limits.txn_keys_max, written)
         elif jobs:
             await (db.attempts(isolation=ISOLATION).run(add) if keys_per_job > 1 else self._enqueue(jobs, due.lane))

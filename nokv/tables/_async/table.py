@@ -385,7 +385,7 @@ class AsyncTable[K, R](AsyncView):
         since: int | datetime | None = None,
         previous: bool = False,
         progress: bool = False,
-        batches: Literal[True, "whole"],
+        batches: Literal[True],
         errors: OnCodecError = "strict",
     ) -> AsyncWatch[tuple[Change[K, R], ...]]: ...
     def watch(
@@ -394,7 +394,7 @@ class AsyncTable[K, R](AsyncView):
         since: int | datetime | None = None,
         previous: bool = False,
         progress: bool = False,
-        batches: bool | Literal["whole"] = False,
+        batches: bool = False,
         errors: OnCodecError = "strict",
     ) -> AsyncWatch[Change[K, R]] | AsyncWatch[tuple[Change[K, R], ...]]:
         """The changes of all records, or of those whose primary key is or begins with `equal`. See a space's `watch`.

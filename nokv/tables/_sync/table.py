@@ -388,7 +388,7 @@ class Table[K, R](View):
         since: int | datetime | None = None,
         previous: bool = False,
         progress: bool = False,
-        batches: Literal[True, "whole"],
+        batches: Literal[True],
         errors: OnCodecError = "strict",
     ) -> Watch[tuple[Change[K, R], ...]]: ...
     def watch(
@@ -397,7 +397,7 @@ class Table[K, R](View):
         since: int | datetime | None = None,
         previous: bool = False,
         progress: bool = False,
-        batches: bool | Literal["whole"] = False,
+        batches: bool = False,
         errors: OnCodecError = "strict",
     ) -> Watch[Change[K, R]] | Watch[tuple[Change[K, R], ...]]:
         """The changes of all records, or of those whose primary key is or begins with `equal`. See a space's `watch`.

@@ -322,12 +322,9 @@ class Proposals:
             floor = self._max_read_ts
             commands: list[tuple[int, bytes]] = []
             taken: dict[bytes, bytes] = {}
-            for write in tuple(batch):
+            for write in batch:
                 if write.complete is not None:
                     write.frame = write.complete(self.max_known_ts, taken)
-                    if write.preceding:
-                        batch.insert(len(commands), PendingWrite(b"", 0, write.deadline_ms, write.preceding))
-                        commands.append((0, write.preceding))
                 commands.append((max(write.start_ts, floor) + 1 if write.assign_ts else 0, write.frame))
             ts_limit = Ts(self.max_known_ts + TS_STEP - 1)
             sequence = pipeline.next_sequence()

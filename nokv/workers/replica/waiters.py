@@ -46,11 +46,6 @@ class PendingWrite(Waiter, gc=False):
     For example, a claim must name the items that are free. The arguments are the timestamp at which to read, and a dict
     that maps each sequence to the last name that earlier claims of the same entry have taken.
     """
-    preceding: bytes = b""
-    """The frame of an extra command that is proposed directly before this write, in the same entry.
-
-    `complete` may set it. No client waits for its result.
-    """
     work_bytes: int = 0
     """Cost of applying the write, as extra bytes that count towards the size limit of an entry."""
     cost_bytes: int = 0

@@ -11,9 +11,9 @@ half of the time has passed.
 - The end of a lease is a timestamp. A write that relies on the lease commits below this timestamp (`commit_before`),
   and a lookup with a timestamp reads below it. They depend on no clock. The status check that removes an expired lease
   counts as a read, so the key's next write commits above the end.
-- From COORDINATING_FORMAT on, the lock is pinned, so it also lasts in real time (state/pinned_locks.py). A lookup then
-  needs no timestamp. Like a leader lease, this promise counts on the boot clock from before the request, and ends
-  early by the drift. A node with `raft.leases = false` neither makes such a promise nor relies on it.
+- The lock is pinned, so it also lasts in real time (state/pinned_locks.py), and a lookup needs no timestamp. Like a
+  leader lease, this promise counts on the boot clock from before the request, and ends early by the drift. A node with
+  `raft.leases = false` neither makes such a promise nor relies on it.
 - No lease is renewed while a writer waits for the key, so the writer waits for at most one lease.
 - Only definitions are leased, because a lease lets a user who may only read delay the writers of the key.
 """
@@ -33,11 +33,10 @@ from nokv.mvcc.key_state import read_lock
 from nokv.mvcc.reader import get
 from nokv.proto.errors import ErrorDetail, KeyIsLocked, ServerIsBusy
 from nokv.proto.fixed_texts import NO_LEASE, OVERTAKEN
-from nokv.proto.formats import COORDINATING_FORMAT
+from nokv.proto.formats import SERVING_FORMAT
 from nokv.proto.frame import Frame, Kind, encode, encode_body
 from nokv.proto.ids import GROUP_ZERO, LATEST, RegionId, StoreId, Ts, physical_ms, ts_of
 from nokv.proto.kv import (
-    BatchRollbackRequest,
     CommitRequest,
     ConditionalWriteRequest,
     GetReply,
@@ -46,7 +45,6 @@ from nokv.proto.kv import (
     Mutation,
     MutationOp,
     OnePhaseRequest,
-    PrewriteRequest,
     ValueLease,
 )
 from nokv.proto.replication.txn_messages import (
@@ -336,7 +334,8 @@ class GrantedLeases:
         key = request.key
         if not replica.region.covers(key) or not defines_table(key):
             return
-        if replica.has_damaged_files or (key not in self.grants and len(self.grants) >= KEYS_MAX):
+        can_write = self._host.state.data_format >= SERVING_FORMAT and not replica.has_damaged_files
+        if not can_write or (key not in self.grants and len(self.grants) >= KEYS_MAX):
             self._decline(request)
             return
         grant = self.grants.setdefault(key, _Grant(now_ms))
@@ -406,15 +405,9 @@ class GrantedLeases:
             duration_ms = max(duration_ms, left_ms, pinned.left_ms(key, old_ts))
 
         mutations = (Mutation(MutationOp.LOCK, key),)
-        if self._host.state.data_format >= COORDINATING_FORMAT:
-            pinned.note_proposal(key, start_ts, duration_ms)
-            command = LeaseCommand(epoch, mutations, key, start_ts, duration_ms, replaces=old_ts)
-            return encode(Kind.KV_LEASE, 0, replica.region_id, encode_body(command))
-        if old_ts:
-            rollback = BatchRollbackRequest(epoch, (key,), old_ts)
-            write.preceding = encode(Kind.KV_BATCH_ROLLBACK, 0, replica.region_id, encode_body(rollback))
-        lock = PrewriteRequest(epoch, mutations, key, start_ts, duration_ms)
-        return encode(Kind.KV_PREWRITE, 0, replica.region_id, encode_body(lock))
+        pinned.note_proposal(key, start_ts, duration_ms)
+        command = LeaseCommand(epoch, mutations, key, start_ts, duration_ms, replaces=old_ts)
+        return encode(Kind.KV_LEASE, 0, replica.region_id, encode_body(command))
 
     def _locked(self, key: bytes, grant: _Grant, write: PendingWrite, _reply: bytes) -> None:
         """Answer the waiting workers with the lease that the key has now, whoever has written it."""

@@ -3,6 +3,7 @@ and uses only the public interface of the last release.
 
     client.py write URL JOURNAL   write until stdin ends, and append one JSON line for each operation to the journal
     client.py check URL JOURNAL   read the keys of all operations in a journal, and print a line for each wrong one
+    client.py refused URL TEXT    write until the error contains the text, and print its outcome
 
 Every operation writes new keys, so that a later write cannot hide the loss of an earlier one. The operations are in
 turn a put and a transaction over several regions. The value of a key is the name of its operation. Some operations
@@ -22,6 +23,7 @@ import nokv.recipes
 
 TIMEOUT_S: Final = 60.0
 """Longer than the restart of a node on a busy machine, so that no call has a reason to fail."""
+REFUSAL_S: Final = 3.0
 TRANSACTION_KEYS: Final = 3
 SHARED_EVERY: Final = 10
 
@@ -107,7 +109,26 @@ def check(db: nokv.Client, journal: Path) -> None:
             print(f"{operation['name']}: the keys {operation['keys']} have the values {found}")
 
 
+def refused(db: nokv.Client, text: str) -> str:
+    """The outcome of the first write whose error contains the text, or what has happened instead."""
+    last = ""
+    for _ in range(int(TIMEOUT_S / REFUSAL_S)):
+        try:
+            with nokv.deadline(REFUSAL_S):
+                db.put(b"refused", b"")
+        except nokv.NokvError as error:
+            last = str(error)
+            if text in last:
+                return error.outcome
+        else:
+            return "success"
+    return last
+
+
 if __name__ == "__main__":
-    task, url, path = sys.argv[1:]
-    with nokv.Client(url, timeout=TIMEOUT_S) as client:
-        {"write": write, "check": check}[task](client, Path(path))
+    task, url, argument = sys.argv[1:]
+    with nokv.Client(url, timeout=TIMEOUT_S, connect_timeout=TIMEOUT_S) as client:
+        if task == "refused":
+            print(refused(client, argument))
+        else:
+            {"write": write, "check": check}[task](client, Path(argument))

@@ -6,8 +6,12 @@ region is split, and both clients must make progress. At the end both versions o
 The clients share a table, a queue and a lock, and a Redis gateway of each version changes the same collections.
 
 If the format that is raised at the end is new, the release must refuse the data directory of a node, and the cluster
-must not let the release join. With `--data-format`, the cluster begins at a format below 7, which the release holds.
-The first upgraded node must raise that format, and only then does the new client begin.
+must not let the release join.
+
+With `--data-format`, the cluster begins below the serving format, and the release holds that format. Each call of the
+new client must then work, or fail without effect. While a node is absent, upgraded nodes must name it in their
+refusals, and their return to the release must restore writes. With all nodes, the first upgraded one must raise the
+format, and only then does the new client begin to write.
 
 The run passes if no call failed, no acknowledged write is lost, all replicas are equal, and no log contains a
 traceback. The run is skipped if the history does not have the release, as in a shallow clone or a source archive.
@@ -43,6 +47,7 @@ from ops.release.commits import LAST_RELEASE as LAST_RELEASE
 
 ROOT: Final = Path(__file__).parents[3]
 CLIENT: Final = Path(__file__).with_name("client.py")
+CALLS: Final = Path(__file__).with_name("early_calls.py")
 HOLD_VARIABLE: Final = variable_of(HOLD_SETTING)
 
 
@@ -223,6 +228,29 @@ def _expect_refused_start(node: LocalNode, version: Version, exit_code: int) -> 
         raise ClusterError(f"the {version.name} version was not refused with exit code {exit_code}: {node.log_tail()}")
 
 
+def expect_writes_to_wait_for_absent_node(cluster: LocalCluster, old: Version, new: Version) -> None:
+    """Upgrade two nodes while the third is stopped, take them back, and start the third. Raises ClusterError."""
+    *present, absent = cluster.nodes
+
+    def start_present(version: Version) -> None:
+        for node in cluster.nodes:
+            node.stop()
+        for node in present:
+            version.install_on(node)
+            node.start()
+
+    start_present(new)
+    for client in (old, new):
+        (error,) = client.output_of(CLIENT, "refused", cluster.url, f"store {absent.store_id} is absent")
+        if error != "not_applied":
+            raise ClusterError(f"without node {absent.store_id}, the {client.name} client's write ended with: {error}")
+
+    start_present(old)
+    with nokv.Client(cluster.url, timeout=WAIT_S, connect_timeout=WAIT_S) as db:
+        db.put(b"after the return", b"")
+    absent.start()
+
+
 def upgrade(
     cluster: LocalCluster, old: Version, new: Version, clients: Sequence[ClientProcess], operations: int, log: Log
 ) -> None:
@@ -276,6 +304,11 @@ def run(options: Options, *, log: Log) -> Report:
             cluster.start()
             cluster_is_ready = ["-m", "nokv.cli.node", "wait-ready", "--url", cluster.url, "--timeout", str(WAIT_S)]
             old.output_of(*cluster_is_ready)  # this version would wait for SERVING_FORMAT
+            if options.data_format < SERVING_FORMAT:
+                log("\n".join(new.output_of(CALLS, cluster.url)))
+                expect_writes_to_wait_for_absent_node(cluster, old, new)
+                old.output_of(*cluster_is_ready)
+                log("writes have waited for an absent node, and have resumed with the old version")
             with ExitStack() as load:
                 clients = [load.enter_context(writing(old, cluster.url, directory))]
                 if options.data_format < SERVING_FORMAT:
@@ -301,6 +334,6 @@ PROGRAM: Final = Program(
     {
         "release": {"help": "commit of the old version"},
         "operations": {"help": "of each client after each restart"},
-        "data_format": {"help": "of the cluster at first, from 2 to 7"},
+        "data_format": {"help": "of the cluster at first, 7 or 8"},
     },
 )

@@ -107,7 +107,7 @@ OBTAINED: Final = {
 """Classes that programs do not construct -> how a program gets an object."""
 
 INTERNAL: Final = {
-    "Client": """lookup commit write_if settle enqueue claim await_turn needs_listing require_format renewals
+    "Client": """lookup commit write_if settle enqueue claim await_turn needs_listing renewals
         open_blocks""",
     "Txn": """assumptions before_cleanup was_entered has_failed mutations writes reading_with expect
         may_assume confirm lookup refuse_lost_expiry""",

@@ -165,8 +165,8 @@ async def test_equal_expiry_times_stay_equal_although_commits_are_late(tmp_path:
     store = LateCommits(20)
     with MemoryClient(store) as other:
         async with AsyncMemoryClient(store) as db:
-            done = await restore(db, Directory(tmp_path), reset_clock=True)
-        assert (done.delayed, len({pair.expire_ms for pair in other.scan()})) == (0, 1)
+            await restore(db, Directory(tmp_path), reset_clock=True)
+        assert len({pair.expire_ms for pair in other.scan()}) == 1
 
 
 async def test_values_with_different_ttls_are_written_in_batches(tmp_path: Path) -> None:

@@ -238,8 +238,8 @@ def test_a_node_that_has_no_leader_and_sends_no_directory_is_a_failure() -> None
 
 
 def test_a_data_format_that_is_too_low_for_writes_fails() -> None:
-    assert found(check_cluster(cluster(node(1, formats=NodeFormats(8, 7, 7)))), "data-format").level is Level.OK
-    assert found(check_cluster(cluster(node(1, formats=NodeFormats(7, 7, 6)))), "data-format").level is Level.FAIL
+    assert found(check_cluster(cluster(node(1, formats=NodeFormats(9, 8, 8)))), "data-format").level is Level.OK
+    assert found(check_cluster(cluster(node(1, formats=NodeFormats(8, 8, 7)))), "data-format").level is Level.FAIL
 
 
 def test_a_node_that_others_hear_needs_another_address() -> None:

@@ -1,22 +1,18 @@
-"""`add` with a `ttl` gives the same results in both data formats. tests/testing/test_memory_model.py tests mixed
-calls."""
+"""`add` with a `ttl` gives only a new key an expiry. tests/testing/test_memory_model.py tests mixed calls."""
 
 import asyncio
 
 import pytest
 
 import nokv
-from nokv.proto.formats import COORDINATING_FORMAT, SERVING_FORMAT
 from nokv.proto.frame import Kind
 from tests.client.fakes.fake_cluster import FakeCluster, Fault
 from tests.client.fakes.simulation import Simulation
 
-UPDATE_KINDS = (Kind.KV_ATOMIC, Kind.KV_EXTENDED_ONE_PHASE, Kind.KV_PREWRITE_UPDATES)
 
-
-@pytest.fixture(params=[SERVING_FORMAT, COORDINATING_FORMAT])
-def sim(request: pytest.FixtureRequest) -> Simulation:
-    return Simulation(FakeCluster(cuts=(b"h", b"p"), limits={"data_format": request.param}))
+@pytest.fixture
+def sim() -> Simulation:
+    return Simulation(FakeCluster(cuts=(b"h", b"p")))
 
 
 def test_concurrent_calls_all_count_and_only_the_first_sets_the_expiry(sim: Simulation) -> None:
@@ -27,8 +23,7 @@ def test_concurrent_calls_all_count_and_only_the_first_sets_the_expiry(sim: Simu
             assert 50 < await db.ttl(b"k") <= 60
 
     sim.run(scenario())
-    is_older = sim.cluster.limits["data_format"] == SERVING_FORMAT
-    assert sim.cluster.count(Kind.KV_ATOMIC) == (0 if is_older else 9)
+    assert sim.cluster.count(Kind.KV_ATOMIC) == 9
 
 
 @pytest.mark.parametrize("keys", [(b"a", b"b", b"c"), (b"a", b"k", b"z")], ids=["one region", "three regions"])
@@ -45,9 +40,6 @@ def test_a_transaction_gives_only_new_keys_the_ttl(sim: Simulation, keys: tuple[
             assert [await db.ttl(key) for key in keys] == [None, pytest.approx(1000, abs=5), pytest.approx(60, abs=5)]
 
     sim.run(scenario())
-    if sim.cluster.limits["data_format"] == SERVING_FORMAT:
-        sent = [request for kind in UPDATE_KINDS for request in sim.cluster.requests(kind)]
-        assert not [one for request in sent for one in request.mutations if one.op.name == "UPDATE"]
 
 
 def test_a_put_can_keep_the_ttl_of_a_counter_that_its_transaction_creates(sim: Simulation) -> None:
@@ -61,22 +53,8 @@ def test_a_put_can_keep_the_ttl_of_a_counter_that_its_transaction_creates(sim: S
     sim.run(scenario())
 
 
-def test_a_client_notices_that_the_format_was_raised() -> None:
-    sim = Simulation(FakeCluster(limits={"data_format": SERVING_FORMAT}))
-
-    async def scenario() -> None:
-        async with sim.client() as db:
-            await db.add(b"k", ttl=60)
-            sim.cluster.limits["data_format"] = COORDINATING_FORMAT
-            await asyncio.sleep(2)
-            assert [await db.add(b"k", ttl=60) for _ in range(2)] == [2, 3]
-
-    sim.run(scenario())
-    assert sim.cluster.count(Kind.KV_ATOMIC) == 1
-
-
 def test_a_call_counts_once_if_its_reply_is_lost() -> None:
-    sim = Simulation(FakeCluster(limits={"data_format": COORDINATING_FORMAT}))
+    sim = Simulation(FakeCluster())
     sim.cluster.fail_next(Kind.KV_ATOMIC, *Fault)
 
     async def scenario() -> None:

@@ -70,12 +70,12 @@ def slow_cluster() -> Simulation:
     return Simulation(cluster)
 
 
-async def put_in_two_phases(db: nokv.AsyncClient, expire_ms: int, *, kept: bool = False) -> int:
+async def put_in_two_phases(db: nokv.AsyncClient, expire_ms: int) -> int:
     """Returns the expiry that both values have got."""
     async with db.begin(isolation="serializable") as tx:
         await tx.get_many([b"b", b"y"])
         for key in (b"a", b"z"):
-            await tx.put_until(key, b"1", expire_ms, kept=kept)
+            await tx.put_until(key, b"1", expire_ms)
         await tx.add(b"a")
     (stored_ms,) = {pair.expire_ms async for pair in db.scan()}
     return stored_ms
@@ -87,7 +87,6 @@ def test_expiry_times_are_exact_in_a_slow_commit() -> None:
     async def scenario() -> None:
         async with sim.client() as db:
             assert await put_in_two_phases(db, END_MS) == END_MS
-            assert await put_in_two_phases(db, END_MS, kept=True) == END_MS
 
     sim.run(scenario())
 

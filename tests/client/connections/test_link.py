@@ -70,6 +70,12 @@ def hello_reply(cluster: int = 7, protocol: int = VERSION, limits: dict[str, int
     return encode(Kind.OK, 1, 0, encode_body(reply))
 
 
+@pytest.mark.parametrize(("version", "is_refused"), [("0.10.0", True), ("0.11.0", False), ("0.100.0", False)])
+def test_a_node_that_does_not_know_the_serving_format_is_refused(version: str, is_refused: bool) -> None:
+    refusal = Session().accept(HelloReply(VERSION, ClusterId(7), StoreId(1), version, reads_passes=True))
+    assert ("upgrade the nodes to 0.11" in str(refusal)) == is_refused
+
+
 def new_link(session: Session | None = None) -> Link:
     link = Link("h:1", session or Session(), lambda _link: None, hello_id=1, handshake_due=2.0)
     link.open(Wire())

@@ -134,9 +134,8 @@ def test_after_a_change_that_cannot_be_decoded_comes_the_next_one() -> None:
     assert found.key == b"good"
 
 
-@pytest.mark.parametrize("batches", [True, "whole"])
-def test_a_watch_returns_no_part_of_a_transaction_with_an_unreadable_change(batches) -> None:
-    with MemoryClient() as db, db.space(b"s", key=nokv.Raw(), value=nokv.Json(int)).watch(batches=batches) as watch:
+def test_a_watch_returns_no_part_of_a_transaction_with_an_unreadable_change() -> None:
+    with MemoryClient() as db, db.space(b"s", key=nokv.Raw(), value=nokv.Json(int)).watch(batches=True) as watch:
         db.put_many({b"sa": b"1", b"sb": b"?", b"sc": b"3"})
         db.put(b"sd", b"4")
 

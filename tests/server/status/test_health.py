@@ -48,14 +48,14 @@ def health(
 
 @pytest.mark.parametrize(
     ("directories", "recorded", "ready"),
-    [((8, 8, 8), 7, False), ((8, 8, 8), 8, True), ((8, 8, 7), 7, True), ((7, 4, 4), 4, False)],
+    [((9, 9, 9), 8, False), ((9, 9, 9), 9, True), ((9, 9, 8), 8, True), ((8, 7, 7), 7, False)],
 )
 def test_a_cluster_is_ready_when_it_uses_the_format_of_all_directories(
     directories: tuple[int, ...], recorded: int, ready: bool
 ) -> None:
     answers: dict[str, StatusReply | str] = {
         one.client_addr: StatusReply(
-            msgspec.structs.replace(node_status(one.id), formats=NodeFormats(8, own, recorded))
+            msgspec.structs.replace(node_status(one.id), formats=NodeFormats(9, own, recorded))
         )
         for one, own in zip(STORES, directories, strict=True)
     }

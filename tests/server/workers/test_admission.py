@@ -129,15 +129,15 @@ def test_an_addition_with_a_ttl_waits_for_the_format_in_which_all_replicas_apply
 
 def test_a_write_is_refused_with_the_cause_until_the_cluster_has_the_serving_format() -> None:
     cluster = Cluster()
-    cluster.data_format = 6
+    cluster.data_format = 7
     leader, kind = cluster.leader(), Kind.KV_ONE_PHASE
     request = kv.OnePhaseRequest(FIRST_EPOCH, (kv.Mutation(kv.MutationOp.PUT, b"k", b"v"),), cluster.timestamp())
     assert isinstance(cluster.answer(cluster.send(leader, kind, request)).detail, errors.ServerIsBusy)
     assert isinstance(cluster.answer(cluster.send(leader % 3 + 1, kind, request)).detail, errors.NotLeader)
 
-    tell_format(cluster, leader, 6, Problem("data-format", "store 3 is absent", "start it"))
+    tell_format(cluster, leader, 7, Problem("data-format", "store 3 is absent", "start it"))
     assert cluster.answer(cluster.send(leader, kind, request)).detail.reason == "store 3 is absent; start it"
 
-    tell_format(cluster, leader, 7)
+    tell_format(cluster, leader, 8)
     tell_format(cluster, leader, 1)  # a manifest that has restarted may not know the format yet
     assert not cluster.answer(cluster.send(leader, kind, request)).refused

@@ -208,8 +208,8 @@ def test_a_fault_at_each_moment_leaves_one_outcome_which_every_reply_names(has_t
         assert set(values) == {b"new" if commit_ts else None}, delay_ms
 
 
-def test_the_older_data_format_has_no_coordinator():
-    bank = Bank(SERVING_FORMAT)
+def test_no_commit_is_coordinated_below_the_serving_format():
+    bank = Bank(SERVING_FORMAT - 1)
 
     assert "data format" in bank.commit(bank.request()).reason and not bank.cluster.sent[Kind.PEER_RELAY]
 

@@ -10,7 +10,7 @@ from nokv.mvcc.evaluate import evaluate
 from nokv.mvcc.key_state import read_lock
 from nokv.proto import errors, kv
 from nokv.proto.fixed_texts import NO_LEASE, OVERTAKEN
-from nokv.proto.formats import COORDINATING_FORMAT, SERVING_FORMAT
+from nokv.proto.formats import SERVING_FORMAT
 from nokv.proto.frame import Kind
 from nokv.proto.ids import LATEST, StoreId, physical_ms, ts_of
 from nokv.proto.region import FIRST_EPOCH
@@ -35,9 +35,8 @@ JUMP_MS = 10_000
 class Table:
     """The definition lies in region 1, and the records in region 2."""
 
-    def __init__(self, data_format: int = COORDINATING_FORMAT) -> None:
+    def __init__(self) -> None:
         self.cluster = cluster = Cluster(region(1, b"", b"_table/t/r"), region(2, b"_table/t/r", b""))
-        cluster.data_format = data_format
         cluster.run(1000)
         assert not cluster.answer(cluster.put(cluster.leader(1), DEFINITION, b"old")).refused
 
@@ -48,6 +47,13 @@ class Table:
 
     def write(self, *given, **options):
         return self.cluster.answer(self.send(*given, **options))
+
+    def store_unpinned_lease(self) -> None:
+        """Write the lock of a lease as nodes did in data format 7."""
+        lock = kv.Mutation(kv.MutationOp.LOCK, DEFINITION)
+        request = kv.PrewriteRequest(FIRST_EPOCH, (lock,), DEFINITION, self.cluster.timestamp(), LEASE_MS)
+        assert not self.cluster.answer(self.cluster.send(self.cluster.leader(1), Kind.KV_PREWRITE, request)).refused
+        assert is_lease(self.lock())
 
     def lock(self, store_id: int = 1):
         return read_lock(self.cluster.core(store_id).engine, DEFINITION)
@@ -115,9 +121,8 @@ def test_only_definitions_are_leased() -> None:
     assert table.write(key=b"_table/t/i/1").detail == errors.ServerIsBusy(NO_LEASE)
 
 
-@pytest.mark.parametrize("data_format", [SERVING_FORMAT, COORDINATING_FORMAT])
-def test_the_definition_is_locked_on_each_replica_without_a_gap_between_leases(data_format: int) -> None:
-    table = Table(data_format)
+def test_the_definition_is_locked_on_each_replica_without_a_gap_between_leases() -> None:
+    table = Table()
     table.write()
     table.cluster.run(300)
     ends = {store_id: [] for store_id in table.cluster.stores}
@@ -142,8 +147,9 @@ def test_a_write_whose_timestamp_comes_after_its_lease_is_refused() -> None:
 
 
 @pytest.mark.parametrize("after_ms", [0, 2 * LEASE_MS])
-def test_a_lookup_uses_a_lease_of_the_old_format_only_at_its_timestamps(after_ms: int) -> None:
-    table = Table(SERVING_FORMAT)
+def test_a_lookup_uses_a_lease_without_a_promise_only_at_its_timestamps(after_ms: int, monkeypatch) -> None:
+    monkeypatch.setattr(PinnedLocks, "promised_ms", lambda *_given: 0)
+    table = Table()
     table.write()
     lock, cluster = table.lock(), table.cluster
     assert not cluster.answer(cluster.send(1, Kind.TRANSFER_LEADER, (2,))).refused
@@ -234,19 +240,21 @@ def test_a_lookup_does_not_use_a_lease_that_the_oracle_is_known_to_have_passed()
     assert DEFINITION not in table.lookup().values
 
 
-def test_lookups_keep_their_timestamp_until_the_leader_renews_the_lease_in_the_new_format() -> None:
-    table = Table(SERVING_FORMAT).spread()
-    cluster = table.cluster
-    table.write()
-    for store_id in cluster.stores:
-        cluster.core(store_id).state.learn_format(COORDINATING_FORMAT)
-    assert table.lookup().ts != LATEST
+def test_a_pinned_lease_replaces_an_unpinned_one_of_stored_data() -> None:
+    table = Table().spread()
+    table.store_unpinned_lease()
 
-    cluster.run(LEASE_MS // 2)
-    table.write()
-    cluster.run(20)
+    table.lease()
 
     assert table.lookup().ts == LATEST
+
+
+def test_below_the_serving_format_a_leader_writes_no_lease() -> None:
+    table = Table().spread()
+    table.cluster.core(1).state.data_format = table.cluster.data_format = SERVING_FORMAT - 1
+
+    assert table.write().refused
+    assert table.lock() is None
 
 
 # ---- the lock lasts in real time ------------------------------------------------------------------------------------
@@ -353,10 +361,9 @@ def test_a_new_leader_waits_a_whole_lease(change) -> None:
     assert LEASE_MS <= table.wait_as_writer() - changed_ms < LEASE_MS + 100
 
 
-def test_a_new_leader_keeps_a_lease_before_it_learns_the_format() -> None:
-    table = Table(SERVING_FORMAT).spread(n3=RaftSection(leases=False))
+def test_a_new_leader_keeps_a_lease_although_it_makes_no_promises_itself() -> None:
+    table = Table().spread(n3=RaftSection(leases=False))
     cluster = table.cluster
-    cluster.core(1).state.learn_format(COORDINATING_FORMAT)
     asked_ms = table.lease()
     elect(cluster)
     cluster.oracle_ms += JUMP_MS
@@ -377,12 +384,12 @@ def test_a_leader_that_applies_its_lock_late_promises_nothing() -> None:
     assert pinned.promised_ms(DEFINITION, 10) == 0
 
 
-@pytest.mark.parametrize("data_format", [SERVING_FORMAT, COORDINATING_FORMAT])
+@pytest.mark.parametrize("write_lease", [Table.store_unpinned_lease, Table.lease])
 @pytest.mark.parametrize("is_cleanup", [False, True], ids=["writer", "cleanup"])
-def test_a_delayed_write_of_the_definition_commits_after_the_lease(data_format: int, is_cleanup: bool) -> None:
-    table = Table(data_format)
+def test_a_delayed_write_of_the_definition_commits_after_the_lease(write_lease, is_cleanup: bool) -> None:
+    table = Table()
     cluster = table.cluster
-    table.lease()
+    write_lease(table)
     lock = table.lock()
     during_ts = cluster.timestamp()
     cluster.run(LEASE_MS + 50)

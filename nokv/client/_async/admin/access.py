@@ -51,7 +51,7 @@ class AsyncAccess:
     - UsageError: a name or key is invalid, something to change or remove does not exist, or the cluster would be left
       without an administrator.
     - PermissionDeniedError: access control is enabled, and the client's user is no administrator.
-    - UpgradeRequiredError: an absent node keeps an upgraded cluster below data format 7.
+    - UpgradeRequiredError: an absent node keeps an upgraded cluster at a data format that is too low.
     - NokvError: as for a write.
     """
 

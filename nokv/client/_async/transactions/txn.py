@@ -60,7 +60,6 @@ from nokv.client.transactions.write import ConditionError, Fence, Write
 from nokv.client.transactions.write_buffer import WriteBuffer, mutations_of, updated, value_of
 from nokv.commits.content import BATCH_KEYS_MAX, WINDOW_KEYS_MAX, ReadSpans, range_with
 from nokv.commits.machine import LARGE_TXN_BYTES, lock_ttl_ms
-from nokv.proto.formats import COORDINATING_FORMAT
 from nokv.proto.gateway_keys import PLACEHOLDER
 from nokv.proto.ids import physical_ms, repeated_start_ts
 from nokv.proto.kv import Condition, GetReply, Mutation, MutationOp, Until, WithExpiry
@@ -140,7 +139,6 @@ class AsyncTxn:
         self._pid = 0
         self._is_committing = False
         self._write_calls = 0
-        self._has_update_ttl = False
         self._failure: BaseException | None = None
         """The error that has interrupted `confirm` while it corrected the writes of a wrong `Assumption`. The buffered
         writes are then incomplete, so the commit raises this error."""
@@ -478,13 +476,10 @@ class AsyncTxn:
         await self._prepare_writes((key,))
         self._buffer.write(Mutation(MutationOp.PUT, key, value, ttl_ms), limits)
 
-    async def put_until(self, key: BytesLike, value: BytesLike, expire_ms: int, *, kept: bool = False) -> None:
+    async def put_until(self, key: BytesLike, value: BytesLike, expire_ms: int) -> None:
         """Like `put`, but the value expires at a time, in milliseconds since 1970 by the oracle's clock.
 
         If the time has passed, the value expires after 1 ms.
-
-        Args:
-            kept: has no effect.
 
         Raises:
             UsageError: the time lies in 1970, such as 0 or a time in seconds.
@@ -611,8 +606,7 @@ class AsyncTxn:
 
         Args:
             min, max: bounds of the sum. For a sum outside them, the commit raises BoundsError and writes nothing.
-            ttl: if this call creates the key, the seconds from the commit until it expires. Below data format 8, the
-                transaction reads the key for this, and so conflicts with other writes of the key.
+            ttl: if this call creates the key, the seconds from the commit until it expires.
 
         Raises:
             UsageError: `min` is above `max`, the ttl is invalid, or the transaction has ended.
@@ -733,7 +727,6 @@ class AsyncTxn:
         limits = self._session.limits
         key = checked_key(key, limits.key_bytes_max)
         self._buffer.update(key, step, limits, ttl_ms)
-        self._has_update_ttl |= ttl_ms > 0
 
     def _read_set(self, isolation: Isolation | None) -> ReadSet | None:
         """The set that records a read with this isolation level. Returns None if the commit does not depend on the
@@ -777,7 +770,7 @@ class AsyncTxn:
         for key, value in found.values.items():
             if value is not None:
                 expiries[key] = Until(found.expiries[key]) if key in found.expiries else 0
-            elif self._has_update_ttl and (update := self._buffer.written(key)) and update.ttl_ms:
+            elif (update := self._buffer.written(key)) and update.ttl_ms:
                 expiries[key] = update.ttl_ms
         return expiries
 
@@ -885,8 +878,6 @@ class AsyncTxn:
             await self._before_commit.pop(0)()
         if self._failure is not None:
             raise self._failure
-        if self._has_update_ttl and self._session.limits.data_format < COORDINATING_FORMAT:
-            await self._evaluate_updates_with_ttl()
         if self._buffer.has_updates:
             for update in self._read_updates():
                 await self._own_value(update, self._reads)
@@ -911,17 +902,6 @@ class AsyncTxn:
         return Write(
             mutations, *depends, view.ts, view.begun_s, self._yields(), progress=Progress(view.ts), fence=self.fence
         )
-
-    async def _evaluate_updates_with_ttl(self) -> None:
-        """Turn the updates that have a TTL into puts, unless the cluster now has the data format for them."""
-        sender = self._parts.sender
-        await self._view.start()
-        if sender.session.limits.data_format < COORDINATING_FORMAT:
-            await sender.refresh_limits(sender.context("limits", self._deadline - self._net.now()))
-        if sender.session.limits.data_format < COORDINATING_FORMAT:
-            for update in self._buffer.updates():
-                if update.ttl_ms:
-                    await self._own_value(update, self._reads)
 
     def _check_age(self) -> None:
         """Refuse to commit a very old transaction. The TTL of locks counts from start_ts, so this transaction would

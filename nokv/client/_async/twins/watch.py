@@ -21,7 +21,7 @@ from nokv.client.errors import NokvError, SnapshotTooOldError, TimeoutError, Usa
 from nokv.client.key_range import KeyRange
 from nokv.client.results import Change
 from nokv.client.timestamps import checked_moment, watch_position
-from nokv.client.watching.delivery import Batches, Commit, Decode, Delivery
+from nokv.client.watching.delivery import Commit, Decode, Delivery
 from nokv.proto.ids import Ts
 
 PROGRESS_S: Final = 1.0
@@ -245,7 +245,7 @@ class AsyncWatches:
         self.feeds: Final = Feeds(self.parts)
 
     def watch(
-        self, wanted: KeyRange, since: int | datetime | None, *, previous: bool, progress: bool, batches: Batches
+        self, wanted: KeyRange, since: int | datetime | None, *, previous: bool, progress: bool, batches: bool
     ) -> AsyncWatch[Any]:
         """A new watch."""
         source = ChangeSource(self.feeds, wanted, since, previous=previous, progress=progress)

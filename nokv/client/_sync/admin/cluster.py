@@ -166,7 +166,7 @@ class Cluster(RegionChanges):
 
         Raises:
             UsageError: a setting is unknown, belongs to each node, or has an invalid value.
-            UpgradeRequiredError: an absent node keeps an upgraded cluster below data format 7.
+            UpgradeRequiredError: an absent node keeps an upgraded cluster at a data format that is too low.
             NokvError: as for a write.
         """
         with self._begin("change_settings") as ctx:

@@ -22,7 +22,7 @@ from nokv.client.base.forks import Forkable, notice_fork, restart_after_fork
 from nokv.client.deadline import block_deadline
 from nokv.client.errors import UsageError, WrongThreadError
 from nokv.client.key_range import KeyRange
-from nokv.client.watching.delivery import Batches, Decode, Delivery
+from nokv.client.watching.delivery import Decode, Delivery
 lazy from nokv.client._sync.twins.watch_loop import BackgroundLoop, BackgroundSource
 
 
@@ -162,7 +162,7 @@ class BlockingWatches(Forkable):
             return self.background
 
     def watch(
-        self, wanted: KeyRange, since: int | datetime | None, *, previous: bool, progress: bool, batches: Batches
+        self, wanted: KeyRange, since: int | datetime | None, *, previous: bool, progress: bool, batches: bool
     ) -> Watch[Any]:
         """A new watch. Without `since` it begins at once, so that it misses nothing before its first use.
 

@@ -19,7 +19,6 @@ from nokv.client._async.transactions.txn import AsyncTxn
 from nokv.client.deadline import deadline
 from nokv.client.errors import TimeoutError
 from nokv.client.spaces.codecs import Raw
-from nokv.proto.formats import OUTCOMES_FORMAT
 from nokv.recipes._async.job import AsyncJob
 from nokv.recipes._async.jobs.inspection import describe_dead
 from nokv.recipes._async.jobs.job_writes import add_job
@@ -72,7 +71,6 @@ class Deaths[V]:
 
     async def install(self) -> None:
         """Mark the jobs that have died before the queue's first hook."""
-        await self._db.require_format(OUTCOMES_FORMAT)
         if await self._db.get(self._keys.hook_installed) is None:
             unmarked, _ts = await self._find_unmarked()
             for batch in (*batched(unmarked, MARKED_TOGETHER_MAX, strict=False), ()):

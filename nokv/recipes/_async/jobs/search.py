@@ -1,4 +1,4 @@
-"""Finds the first free jobs in a transaction. This works with all data formats, and with any region boundaries.
+"""Finds the first free jobs in a transaction. This works with any region boundaries.
 
 The search reads each lane only up to its first job that is not due yet, and the store skips the keys of finished
 jobs. So its time does not grow with the number of jobs.

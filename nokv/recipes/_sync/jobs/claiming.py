@@ -37,7 +37,6 @@ from nokv.client.errors import PermissionDeniedError
 from nokv.client.lookup import Query
 from nokv.client.results import Change
 from nokv.client.spaces.codecs import Codec
-from nokv.proto.formats import OUTCOMES_FORMAT
 from nokv.proto.kv import Line, SequenceReply
 from nokv.proto.lanes import USUAL, rank_of
 from nokv.recipes._sync.jobs.histories import Histories
@@ -150,8 +149,6 @@ class NextJobs[V]:
           has no unknown outcome, unlike a claim.
         """
         hints = self.hints
-        if self.histories.kept is not None:
-            self.db.require_format(OUTCOMES_FORMAT)
         since = self.db.expiry_clock().now()
         if since >= self.sweeper.due_at:
             self.sweeper.sweep_before_claim()
@@ -230,8 +227,7 @@ class NextJobs[V]:
             return None
 
     def _claim_first(self, line: Line | None = None) -> SequenceReply | None:
-        """Let the leader choose and claim the jobs. Returns None if the keys span regions or the data format is too
-        old."""
+        """Let the leader choose and claim the jobs. Returns None if the keys span regions."""
         taken = self.tried = Taken[V].new(
             self.keys, joins=b"" if line is None else line.joins, is_signed=self.histories.kept is not None
         )

@@ -22,7 +22,6 @@ from nokv.client._sync.transactions.txn import Txn
 from nokv.client.deadline import deadline
 from nokv.client.errors import TimeoutError
 from nokv.client.spaces.codecs import Raw
-from nokv.proto.formats import OUTCOMES_FORMAT
 from nokv.recipes._sync.job import Job
 from nokv.recipes._sync.jobs.inspection import describe_dead
 from nokv.recipes._sync.jobs.job_writes import add_job
@@ -75,7 +74,6 @@ class Deaths[V]:
 
     def install(self) -> None:
         """Mark the jobs that have died before the queue's first hook."""
-        self._db.require_format(OUTCOMES_FORMAT)
         if self._db.get(self._keys.hook_installed) is None:
             unmarked, _ts = self._find_unmarked()
             for batch in (*batched(unmarked, MARKED_TOGETHER_MAX, strict=False), ()):

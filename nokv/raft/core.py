@@ -293,7 +293,11 @@ BY_ROLE: Final[dict[Role, dict[MessageType, Handler]]] = {
         _T.READ_INDEX: reads.forward,
         _T.READ_INDEX_RESP: reads.on_response,
     },
-    Role.PRE_CANDIDATE: {**_CANDIDATE, _T.PRE_VOTE_RESP: election.on_vote_response},
+    Role.PRE_CANDIDATE: {
+        **_CANDIDATE,
+        _T.PRE_VOTE_RESP: election.on_vote_response,
+        _T.VOTE_RESP: election.on_late_vote,
+    },
     Role.CANDIDATE: {**_CANDIDATE, _T.VOTE_RESP: election.on_vote_response},
     Role.LEADER: {
         _T.PROP: replication.on_proposal,

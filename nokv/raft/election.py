@@ -56,7 +56,11 @@ def become_follower(raft: Raft, term: Term, lead: PeerId) -> None:
 def become_pre_candidate(raft: Raft) -> None:
     """Ask whether a campaign would succeed. Term and vote stay as they are."""
     assert raft.role is not Role.LEADER
-    _enter(raft, PreCandidate())
+    state = raft.state
+    if isinstance(state, Candidate):
+        _enter(raft, PreCandidate(state))
+    else:
+        _enter(raft, PreCandidate(state.candidacy if isinstance(state, PreCandidate) else None))
     raft.lead = NO_PEER
     if raft.sink is not None:
         raft.sink.info(f"{raft.id:x} became pre-candidate at term {raft.term}")
@@ -238,6 +242,25 @@ def on_vote_response(raft: Raft, message: Message) -> None:
             replication.broadcast(raft)
     elif result is VoteResult.LOST:
         become_follower(raft, raft.term, NO_PEER)
+
+
+def on_late_vote(raft: Raft, message: Message) -> None:
+    """Count a vote that arrives after the election timeout, while this node is a pre-candidate in the same term.
+
+    A majority of votes elects the node whenever it arrives. If late votes were dropped, a voter that needs longer than
+    the timeout for its answer could never complete a majority.
+    """
+    state = raft.state
+    assert isinstance(state, PreCandidate)
+    candidacy = state.candidacy
+    if candidacy is None:
+        return
+    candidacy.votes.setdefault(message.sender, not message.reject)
+    _granted, _refused, result = raft.tracker.tally(candidacy.votes)
+    if result is VoteResult.WON:
+        _enter(raft, candidacy)
+        become_leader(raft)
+        replication.broadcast(raft)
 
 
 def log_vote(raft: Raft, outcome: str, message: Message, remark: str = "") -> None:

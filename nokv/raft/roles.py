@@ -102,12 +102,14 @@ class Follower:
 
 
 class PreCandidate:
-    """The state of a pre-candidate: the pre-votes so far."""
+    """The state of a pre-candidate: the pre-votes so far. `candidacy` is the node's undecided election in the present
+    term, if it has one."""
 
-    __slots__ = ("votes",)
+    __slots__ = ("candidacy", "votes")
     role: Final = Role.PRE_CANDIDATE
 
-    def __init__(self) -> None:
+    def __init__(self, candidacy: Candidate | None = None) -> None:
+        self.candidacy: Final = candidacy
         self.votes: dict[PeerId, bool] = {}
 
 

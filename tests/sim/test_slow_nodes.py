@@ -364,6 +364,9 @@ def test_manual_placement_stays_on_a_starved_node_if_no_scheduler_places_leaders
 
 @pytest.mark.soak
 def test_a_starved_node_completes_the_quorum_when_a_healthy_node_dies() -> None:
+    """Each pass of the starved worker refuses the retries of 8 clients, which takes 8 * 5 ms / 0.06, or 0.7 s. A pass
+    counts as one tick, so the worker votes only after 10 passes. An election and a commit each need about 3 more."""
+
     async def scenario(nodes: Nodes) -> None:
         starve(nodes, "put")
         await nodes.until(lambda: not nodes.leaders()[3], 40)

@@ -318,6 +318,29 @@ def test_a_pre_vote_changes_no_term() -> None:
     assert {(one.type, one.term) for one in sent} == {(T.VOTE, 4)}
 
 
+def test_votes_that_arrive_after_the_election_timeout_still_elect() -> None:
+    """Otherwise a slow voter could never complete a majority. Pre-votes for the next term do not count as votes."""
+    member = lone(5, pre_vote=True, term=3)
+    make_candidate(member)
+    member.take(message(T.PRE_VOTE_RESP, 2, 4), message(T.PRE_VOTE_RESP, 3, 4))
+    member.take(message(T.VOTE_RESP, 2, 4))
+    make_candidate(member)
+    make_candidate(member)
+    member.take(message(T.PRE_VOTE_RESP, 4, 5), message(T.VOTE_RESP, 2, 4), message(T.VOTE_RESP, 5, 4, reject=True))
+    assert [(member.role, member.raft.term)] == [(Role.PRE_CANDIDATE, 4)]
+
+    member.take(message(T.VOTE_RESP, 3, 4))
+
+    assert (member.role, member.raft.term) == (Role.LEADER, 4)
+
+
+def test_a_pre_candidate_that_was_no_candidate_in_its_term_ignores_votes() -> None:
+    member = lone(pre_vote=True, term=3, vote=1)
+    make_candidate(member)
+    member.take(message(T.VOTE_RESP, 2, 3), message(T.VOTE_RESP, 3, 3))
+    assert member.role is Role.PRE_CANDIDATE
+
+
 def test_a_granted_pre_vote_is_no_vote() -> None:
     """9.6: a server that grants a pre-vote does not record a vote, and keeps its term."""
     member = lone(pre_vote=True, term=3, vote=2)

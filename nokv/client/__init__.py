@@ -113,7 +113,7 @@ Guarantees
 - A write is applied at most once. All its attempts carry the same start timestamp, by which the store recognises a
   repeated request and returns the first outcome.
 - An error says truthfully whether something may have been written. Its `outcome` is "not_applied" only if it is certain
-  that nothing was written.
+  that nothing was or will be written (outcome.py).
 - A timestamp that orders a call is issued after this call began. Sharing a request with other calls never gives a call
   an older timestamp. The prefetched start timestamp of a write without reads only identifies the write.
 - The clock, the network and the random source can be replaced: `AsyncClient(dial=..., random=...)` on a loop with

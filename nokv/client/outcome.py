@@ -2,7 +2,13 @@
 this module derives the outcome of the write and of its call's error. compound.py combines the outcomes of several
 commits.
 
-- An error says "not_applied" only if no request of the call has taken effect, and none can be expected to.
+**A call reports "not_applied", or takes a new start timestamp, only if no request of its attempt has committed or still
+can.** Every commit passes `Progress.begin` for each attempt and `Progress.add_to` for each error, which enforce this.
+
+- A refusal proves it for the request that it answers.
+- After an unanswered request, only the primary's region proves it: by a rollback record (`Progress.decide`), or by a
+  refusal that `rules_out` all copies of the request. A live lock, a hand-back and a collected start timestamp prove
+  nothing.
 - A call and its write share one `Progress`. It stays valid if the call fails or is cancelled.
 - A request is recorded as sent before it leaves, because the caller may be interrupted at any moment.
 """
@@ -13,6 +19,8 @@ from typing import Final, Literal
 from msgspec import Struct
 
 from nokv.client.errors import NokvError
+from nokv.commits.requests import is_failed_update
+from nokv.proto.errors import AlreadyExists, ErrorDetail, ReadConflict, RolledBack, WriteConflict
 from nokv.proto.ids import Ts
 
 
@@ -38,7 +46,8 @@ class Event(StrEnum):
     LOST = "a request has no answer, or its answer does not tell the result"
     HANDED_OVER = "other work carries out the write from now on, even if its call ends"
     ABANDONED = "nobody will read the answer to the request in flight, if there is one"
-    RULED_OUT = "the store has made sure that no request so far takes effect"
+    WITHDRAWN = "the client ends an attempt whose requests were all refused"
+    RULED_OUT = "the primary's region has made sure that no request so far takes effect"
     PART_APPLIED = "a part of the call has taken effect"
     COMMITTED = "the store has confirmed the commit"
     REUSED = "a program passes a committed `Write` again"
@@ -51,11 +60,12 @@ _UNDECIDED: Final = {
     Event.PART_APPLIED: Outcome.PARTLY_APPLIED,
     Event.COMMITTED: Outcome.COMMITTED,
 }
-_IN_FLIGHT: Final = {**_UNDECIDED, Event.BLOCKED: Outcome.BLOCKED, Event.ABANDONED: Outcome.UNKNOWN}
+_ANSWERED: Final = {**_UNDECIDED, Event.WITHDRAWN: Outcome.NOT_APPLIED}
+_IN_FLIGHT: Final = {**_ANSWERED, Event.BLOCKED: Outcome.BLOCKED, Event.ABANDONED: Outcome.UNKNOWN}
 TRANSITIONS: Final[dict[Outcome, dict[Event, Outcome]]] = {
-    Outcome.NOT_APPLIED: {**_UNDECIDED, Event.SENT: Outcome.IN_FLIGHT},
+    Outcome.NOT_APPLIED: {**_ANSWERED, Event.SENT: Outcome.IN_FLIGHT},
     Outcome.IN_FLIGHT: {**_IN_FLIGHT, Event.REFUSED: Outcome.NOT_APPLIED},
-    Outcome.BLOCKED: {**_UNDECIDED, Event.SENT: Outcome.BLOCKED_IN_FLIGHT},
+    Outcome.BLOCKED: {**_ANSWERED, Event.SENT: Outcome.BLOCKED_IN_FLIGHT},
     Outcome.BLOCKED_IN_FLIGHT: {**_IN_FLIGHT, Event.REFUSED: Outcome.BLOCKED},
     Outcome.UNKNOWN: _UNDECIDED,
     Outcome.PARTLY_APPLIED: {},
@@ -93,7 +103,7 @@ NEVER_SENT_OR_REFUSED: Final = frozenset({Outcome.NOT_APPLIED, Outcome.BLOCKED})
 
 
 class Progress(Struct, gc=False):
-    """How far a write has come. `outcome` changes only through `note` and `decide`."""
+    """How far a write has come. Only its methods change its fields."""
 
     start_ts: Ts = Ts(0)
     """Identifies the last attempt, together with the primary. Earlier attempts with another start_ts had no effect."""
@@ -117,6 +127,16 @@ class Progress(Struct, gc=False):
         """See nokv.commits.machine.Decision."""
         return self.outcome is Outcome.BLOCKED
 
+    def begin(self, start_ts: Ts) -> None:
+        """Begin an attempt. Only a repetition of an unanswered request continues without this call.
+
+        Raises:
+            NokvError: an earlier request may be applied, so that a new attempt could apply the write twice.
+        """
+        if self.outcome in MAY_BE_APPLIED:
+            raise NokvError(f"write {self.start_ts} may be applied, so it is not tried again", outcome="unknown")
+        self.start_ts = start_ts
+
     def note(self, event: Event) -> None:
         """Record an event."""
         transitions = TRANSITIONS[self.outcome]
@@ -126,7 +146,7 @@ class Progress(Struct, gc=False):
             unexpected.add((self.outcome, event))
 
     def decide(self, commit_ts: Ts) -> None:
-        """Record the final answer of the store. A `commit_ts` of 0 means that the attempt is rolled back."""
+        """Record the final answer of the primary's region: the commit timestamp, or 0 for a rollback."""
         self.commit_ts = commit_ts
         # The usual end of a write needs no further call. tests/processes/test_path_length.py counts the calls.
         if commit_ts and self.outcome is Outcome.IN_FLIGHT:
@@ -138,6 +158,15 @@ class Progress(Struct, gc=False):
         """Count this write in the error of a call. The error says "unknown" if any write of the call may be applied."""
         if self.outcome in MAY_BE_APPLIED:
             report(error, self.outcome)
+
+
+def rules_out(refusal: ErrorDetail) -> bool:
+    """Whether the refusal of a commit in one request also holds for all other copies of that request.
+
+    Such a refusal comes from the log of the primary's region, which has found no commit of the write. It has left a
+    rollback record, or its cause is permanent (nokv.mvcc.one_phase). A coordinator always leaves a rollback record.
+    """
+    return isinstance(refusal, WriteConflict | ReadConflict | RolledBack | AlreadyExists) or is_failed_update(refusal)
 
 
 def report(error: NokvError, outcome: Outcome) -> None:

@@ -416,8 +416,7 @@ class CommitMachine:
         for key in keys:
             self._prewrites.pop(key, None)
         if isinstance(result, kv.CommitReply | errors.AlreadyCommitted) and self.phase not in _SECONDARIES:
-            # Even a rollback can find the primary committed, if a duplicate of a refused request has committed
-            # meanwhile.
+            # Even a rollback can find the primary committed, if another driver has committed meanwhile.
             self.committed(result.commit_ts)
         elif self.phase is Phase.ROLLBACK_PRIMARY or not (self._prewrites or self._next_window()):
             self._move(Trigger.FINISHED)

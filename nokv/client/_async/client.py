@@ -49,6 +49,7 @@ from nokv.client.errors import (
     NokvError,
     Parts,
     ProtocolError,
+    SnapshotTooOldError,
     UsageError,
 )
 from nokv.client.expiry_clock import ExpiryClock, local_clock
@@ -888,7 +889,8 @@ class AsyncClient:
         Raises:
             NokvError: the request has failed.
         """
-        with self._begin("settle") as ctx:
+        # No request can commit with a start timestamp that garbage collection has passed.
+        with suppress(SnapshotTooOldError), self._begin("settle") as ctx:
             if write.progress.start_ts:
                 await self.locks.wait_for_outcome(ctx, write.mutations[0].key, write.progress.start_ts)
 

@@ -55,7 +55,7 @@ class _BatchCommit(OnePhaseCommit):
         last = {}  # an earlier write of a key shares the outcome of the write that replaces it
         for write in self._pending():
             last[write.mutations[0].key] = write.mutations[0]
-            write.progress.start_ts = self._progress.start_ts
+            write.progress.begin(self._progress.start_ts)
         self._attempt = CommitAttempt(list(last.values()))
         return super()._build(region)
 

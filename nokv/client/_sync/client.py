@@ -51,6 +51,7 @@ from nokv.client.errors import (
     NokvError,
     Parts,
     ProtocolError,
+    SnapshotTooOldError,
     UsageError,
 )
 from nokv.client.expiry_clock import ExpiryClock, local_clock
@@ -890,7 +891,8 @@ class Client:
         Raises:
             NokvError: the request has failed.
         """
-        with self._begin("settle") as ctx:
+        # No request can commit with a start timestamp that garbage collection has passed.
+        with suppress(SnapshotTooOldError), self._begin("settle") as ctx:
             if write.progress.start_ts:
                 self.locks.wait_for_outcome(ctx, write.mutations[0].key, write.progress.start_ts)
 

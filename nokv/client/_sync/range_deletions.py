@@ -22,7 +22,7 @@ from nokv.client.compound import CompoundCall
 from nokv.client.connections.net import BuildBody
 from nokv.client.errors import ConflictError, NokvError, Part, PermissionDeniedError
 from nokv.client.key_range import Cursor, KeyRange
-from nokv.client.outcome import Event
+from nokv.client.outcome import Event, Outcome
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import Ts
 from nokv.proto.kv import DeleteRangeReply, DeleteRangeRequest, ScanReply
@@ -92,7 +92,7 @@ class RangeDeletions:
                     self._start(ctx, deletion)
                     if skips and deletion.may_read and self._skip(ctx, deletion, cursor):
                         continue
-                    reply = self._delete_page(ctx, cursor, deletion.ts)
+                    reply = self._delete_page(ctx, deletion, cursor)
             except NokvError as error:
                 deletion.note_failure(error, Part())  # only the first error of the lanes leaves the call
                 raise
@@ -121,19 +121,19 @@ class RangeDeletions:
         cursor.done = ahead.done
         return True
 
-    def _delete_page(self, ctx: CallContext, cursor: Cursor, start_ts: Ts) -> DeleteRangeReply:
+    def _delete_page(self, ctx: CallContext, deletion: _Deletion, cursor: Cursor) -> DeleteRangeReply:
         requested = KeyRange(cursor.start, cursor.end)
 
         def build(region: Region) -> bytes:
             nonlocal requested
             requested = cursor.clip(region)
             return encode_body(
-                DeleteRangeRequest(region.epoch, requested.start, requested.end, start_ts, DELETE_PAGE_KEYS)
+                DeleteRangeRequest(region.epoch, requested.start, requested.end, deletion.ts, DELETE_PAGE_KEYS)
             )
 
         while True:
             try:
-                reply = self._delete_in_turn(ctx, cursor.start, build)
+                reply = self._delete_in_turn(ctx, deletion, cursor.start, build)
             except ConflictError as conflict:
                 if not conflict.other_ts:
                     # Our start_ts was rolled back on the key, so a retry cannot succeed. No client normally causes
@@ -149,7 +149,9 @@ class RangeDeletions:
                 cursor.advance(requested, ScanReply((), reply.more, reply.resume))
                 return reply
 
-    def _delete_in_turn(self, ctx: CallContext, start: bytes, build: BuildBody) -> DeleteRangeReply:
+    def _delete_in_turn(
+        self, ctx: CallContext, deletion: _Deletion, start: bytes, build: BuildBody
+    ) -> DeleteRangeReply:
         """Send the request for one page until it has a reply. It queues for locked and reserved keys."""
         sender = self._sender
         try:
@@ -157,6 +159,8 @@ class RangeDeletions:
                 leader = sender.find_leader(ctx, sender.cache.lookup, start)
                 result = sender.attempt(ctx, Kind.KV_DELETE_RANGE, leader, build)
                 if isinstance(result, bytes):
+                    if ctx.progress.outcome is Outcome.UNKNOWN:  # the unanswered request may delete further keys
+                        deletion.note_applied()
                     ctx.progress.note(Event.PART_APPLIED)  # also if the reply is unreadable
                     reply: DeleteRangeReply = ctx.decode(DECODERS[Kind.KV_DELETE_RANGE], result)
                     return reply

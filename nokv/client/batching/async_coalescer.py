@@ -168,7 +168,7 @@ class _Batch[T, R]:
             if not call.waiter.done():
                 call.waiter.set_result(results[call.key])
 
-    def fail(self, error: NokvError) -> None:
+    def fail(self, error: Exception) -> None:
         """Give each call its own copy of an error."""
         for call in self.calls:
             fail(call.waiter, error)
@@ -352,6 +352,8 @@ class AsyncCoalescer[T, R](Forkable):
         except NokvError as error:
             if error.outcome == "unknown":
                 batch.fail(error)
+        except Exception as error:  # noqa: BLE001 - a hook has raised it, and a request may still be applied
+            batch.fail(error)
 
 
 def _send_separately[T, R](calls: Sequence[_Call[T, R]]) -> None:

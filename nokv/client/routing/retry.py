@@ -16,8 +16,8 @@ call. For locked and reserved keys, precedence.py decides whether a transaction 
 
 A repeated write keeps its start timestamp, by which the store recognises it. So it is applied at most once.
 
-**A commit in one request** may instead continue with other timestamps or in two phases (`WriteStep`). It gets a new
-start timestamp only if nothing was or will be written with the old start timestamp.
+**A commit in one request** may instead continue with other timestamps or in two phases (`WriteStep`). outcome.py says
+when it may take a new start timestamp.
 
 **A transaction function** runs again only if its attempt has certainly written nothing (`may_run_again`).
 """
@@ -35,11 +35,11 @@ from nokv.client.calls.call_context import CallContext, Refusal, RegionAttempts,
 from nokv.client.calls.contention import note_refusal
 from nokv.client.connections.link import LOST_ANSWER, NO_ANSWER, NOT_YET, UNSENT, Answer
 from nokv.client.errors import ConflictError, ConnectError, NokvError, ProtocolError, TransientError, error_of
-from nokv.client.outcome import Event, Outcome
+from nokv.client.outcome import Event, Outcome, rules_out
 from nokv.client.priority import NO_DISK_WAIT_TRACE
 from nokv.client.routing.region_cache import RegionCache
 from nokv.client.routing.silent_oracle import LeaderTimestamps
-from nokv.commits.requests import RegionRequest, is_failed_update
+from nokv.commits.requests import RegionRequest
 from nokv.proto import errors
 from nokv.proto.access import is_throttling
 from nokv.proto.control import RegionRoute
@@ -47,7 +47,7 @@ from nokv.proto.errors import REMEDY, ErrorDetail, InvalidArgument, Remedy, Snap
 from nokv.proto.fixed_texts import HANDED_BACK, NO_LEASE, OVERTAKEN, REFRESH_LIMIT, START_TS
 from nokv.proto.frame import Kind, trace_text
 from nokv.proto.ids import StoreId
-from nokv.proto.kv import READ_KINDS, STAMPED_KINDS, KvReply
+from nokv.proto.kv import COMMIT_KINDS, READ_KINDS, STAMPED_KINDS, KvReply
 from nokv.proto.waiting.reservations import reserved_key
 
 BUSY_ANSWERS_MAX: Final = 3
@@ -60,6 +60,8 @@ RESERVED_PAUSE_S: Final = 0.02
 admits the write's first retry unless the reservation is strict (see `contention.Strictness`)."""
 READ_ONLY_KINDS: Final = READ_KINDS | {Kind.TSO, Kind.STORE_LIST, Kind.OPERATIONS, Kind.ACCESS}
 """Requests that change nothing. SCHEDULERS is missing because it can switch schedulers, too."""
+ONE_REQUEST_KINDS: Final = STAMPED_KINDS.union(COMMIT_KINDS)
+"""The kinds of a commit in one request."""
 
 net_log: Final = logging.getLogger("nokv.net")
 txn_log: Final = logging.getLogger("nokv.txn")
@@ -116,7 +118,9 @@ class Failure(NamedTuple):
             return Event.LOST
         if isinstance(self.refusal, errors.KeyIsLocked | errors.CommitTsTooLow) or is_handed_back(self.refusal):
             return Event.BLOCKED
-        return Event.UNSENT if self.refusal is None else Event.REFUSED
+        if self.refusal is None:
+            return Event.UNSENT
+        return Event.RULED_OUT if self.kind in ONE_REQUEST_KINDS and rules_out(self.refusal) else Event.REFUSED
 
 
 def failure_of(ctx: CallContext, kind: int, route: RegionRoute, store_id: StoreId, answer: Answer) -> Failure:
@@ -163,9 +167,7 @@ def after_refused_write(
             return WriteStep.TWO_PHASES
         case errors.WriteConflict() | errors.RolledBack() if is_blind:
             return WriteStep.NEW_START
-    if REMEDY[type(detail)] is Remedy.RETRY_TXN or is_failed_update(detail):
-        return WriteStep.FAIL
-    return WriteStep.USUAL
+    return WriteStep.FAIL if rules_out(detail) else WriteStep.USUAL
 
 
 def may_run_again(error: NokvError) -> bool:
@@ -310,11 +312,7 @@ def _after_refusal(
             cache.leader_unreachable(route, store_id)
             tried.skipped[store_id] = SkipReason.NOT_LEADER
             return _next_store(ctx, cache, route, tried)
-        case Remedy.RETRY_TXN:
-            # The store has not found this write, and has made sure that it never takes effect.
-            ctx.progress.note(Event.RULED_OUT)
-            raise ctx.failed(cause)
-        case Remedy.FAIL:
+        case Remedy.RETRY_TXN | Remedy.FAIL:
             if isinstance(detail, errors.DeadlineExceeded):
                 return RetryDecision(NextStep.RETRY, ctx.backoff())
             raise ctx.failed(cause)

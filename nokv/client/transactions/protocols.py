@@ -10,7 +10,6 @@ from nokv.client.routing.silent_oracle import LeaderTimestamps
 from nokv.client.transactions.write import Declined
 from nokv.commits.attempt import CommitAttempt
 from nokv.proto import coordination
-from nokv.proto.formats import COORDINATING_FORMAT
 from nokv.proto.frame import Kind
 from nokv.proto.region import Region
 
@@ -46,8 +45,7 @@ def choose_protocol(
         return CommitProtocol.TWO_PHASES
 
     is_small = len(attempt.mutations) <= coordination.KEYS_MAX and attempt.size_bytes <= coordination.BYTES_MAX
-    has_coordinator = limits.data_format >= COORDINATING_FORMAT and not limits.lacks_coordinator
-    is_offered = has_coordinator and leader_timestamps.allows(Kind.KV_COORDINATED)
+    is_offered = not limits.lacks_coordinator and leader_timestamps.allows(Kind.KV_COORDINATED)
     return (
         CommitProtocol.COORDINATED
         if is_small and is_offered and declined is not Declined.NOT_STAMPED

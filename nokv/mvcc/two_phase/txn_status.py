@@ -38,8 +38,9 @@ def check_txn_status(
       has locked the key.
     - KeyIsLocked is also the answer if the transaction's lock names another key as primary: this key cannot decide
       the outcome.
-    - The answer is SnapshotTooOld if the transaction began below `collected` and has no record, so its record may have
-      been collected.
+    - The answer is SnapshotTooOld if the transaction began below `collected` and has no commit record, which may have
+      been collected. A rollback record then proves nothing: a coordinator that repeats the commit may have written it
+      after the collection.
 
     REQUIRES: validate(request) found nothing.
     """
@@ -54,12 +55,12 @@ def check_txn_status(
             return CheckTxnStatusReply(TxnAction.TTL_EXPIRE_ROLLBACK, NO_TS, 0)
         return _alive(engine, encoded, lock, request)
     outcome = outcome_of(engine, encoded, request.lock_ts)
-    if outcome == ROLLED_BACK:
-        return CheckTxnStatusReply(TxnAction.LOCK_NOT_EXIST_ROLLBACK, NO_TS, 0)
-    if outcome is not None:
+    if outcome:
         return CheckTxnStatusReply(TxnAction.NONE, outcome, 0)
     if request.lock_ts < collected:
         return SnapshotTooOld(request.lock_ts, collected)
+    if outcome == ROLLED_BACK:
+        return CheckTxnStatusReply(TxnAction.LOCK_NOT_EXIST_ROLLBACK, NO_TS, 0)
     if request.rollback_if_not_exist:
         write_rollback_record(engine, encoded, request.lock_ts)
         return CheckTxnStatusReply(TxnAction.LOCK_NOT_EXIST_ROLLBACK, NO_TS, 0)

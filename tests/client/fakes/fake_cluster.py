@@ -96,8 +96,8 @@ class ReceivedRequest:
         return kv.REQUEST_DECODERS[self.kind].decode(self.body)
 
 
-COORDINATING = {"data_format": NEWEST_FORMAT}
-"""The `limits` with which clients leave their small commits to the leaders."""
+COORDINATING = {"lacks_coordinator": 0}
+"""The `limits` with which clients leave their small commits to the leaders. By default, clients take the locks."""
 
 Rule = Callable[[ReceivedRequest], object]
 """Returns a Fault, a refusal or a reply instead of the store's, or None."""
@@ -369,7 +369,8 @@ class FakeCluster:
         self.names.append(hello.client_name)
         if hello.cluster_id not in (0, self.cluster_id):
             return ClusterMismatch(self.cluster_id, hello.cluster_id)
-        return HelloReply(VERSION, self.cluster_id, received.store_id, "test", self.limits, reads_passes=True)
+        limits = {"lacks_coordinator": 1} | self.limits
+        return HelloReply(VERSION, self.cluster_id, received.store_id, "test", limits, reads_passes=True)
 
     def routes(self, request: RoutesRequest) -> RoutesReply:
         """One page of the directory."""

@@ -6,6 +6,10 @@ means "no fault". `every_run` enumerates all sequences of choices with up to a g
 
 At the end, `CommitModel.check_outcome` compares the outcome that the commit reports with the data in the store. Before
 that, all late messages arrive, and a reader resolves the remaining locks.
+
+The model does not duplicate a deciding request that was answered, because such a duplicate has no real source: a
+connection delivers a request at most once, and the client sends a second copy only as a new request. A request
+without an answer may arrive at any later time. Other requests are also duplicated, because a coordinator repeats them.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -25,7 +29,7 @@ from nokv.client.connections.net import WITHDRAWN
 from nokv.client.errors import NokvError, TimeoutError, error_of
 from nokv.client.limits import Limits
 from nokv.client.outcome import Outcome
-from nokv.client.routing.retry import Exchange, Failure
+from nokv.client.routing.retry import ONE_REQUEST_KINDS, Exchange, Failure
 from nokv.client.routing.silent_oracle import LeaderTimestamps
 from nokv.client.transactions.write import Write, first_attempt
 from nokv.commits.content import ReadSpans
@@ -46,6 +50,7 @@ from nokv.storage.memory_engine import MemoryEngine
 
 Choose = Callable[[int], int]
 STEPS_MAX = 60
+DECIDING_KINDS = ONE_REQUEST_KINDS | {Kind.KV_COMMIT}
 RANDOM = Random(0)
 
 
@@ -176,7 +181,7 @@ class CommitModel:
                 return NotLeader(request.route.region.id)
             case 5:
                 self.split(request)
-            case 6:  # the network delivers it twice
+            case 6 if request.kind not in DECIDING_KINDS:  # the network delivers it twice
                 self.late.append((1, request))
         return self.execute(request)
 
@@ -276,11 +281,13 @@ class ModelClient:
     """What a commit needs from its client: sender, oracle, lock resolver and background work, on a model."""
 
     settle = LockResolver.settle
+    _commit_or_rollback = LockResolver._commit_or_rollback
 
     def __init__(self, model: CommitModel, write: Write) -> None:
         self.model, self.write, self.steps, self.finishing, self.decided = model, write, 0, set(), []
         self.net = SimpleNamespace(now=lambda: 0.0, restart_with=lambda _user: None, on_close=lambda _finish: None)
-        self.cache, self.session = SimpleNamespace(lookup=lambda _key: None), SimpleNamespace(limits=Limits())
+        self.cache = SimpleNamespace(lookup=lambda _key: None)
+        self.session = SimpleNamespace(limits=Limits(lacks_coordinator=1))
         self.write_ids = SimpleNamespace(drop=lambda: None)
         self.leader_timestamps = LeaderTimestamps(self.net.now)
         self._oracle = self
@@ -373,6 +380,4 @@ def run_commit(model: CommitModel, mutations: Sequence[Mutation], protocol: str)
         while machine.has_cleanup:
             for request in machine.requests(model.groups(machine.keys()), 0.0):
                 machine.answered(request, model.send(request))
-        if machine.commit_ts and write.progress.outcome is not Outcome.UNKNOWN:
-            write.progress.decide(machine.commit_ts)  # the rollback has found that a duplicate has committed
     return model.check_outcome(write, [mutation.key for mutation in mutations])

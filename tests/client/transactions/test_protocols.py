@@ -14,6 +14,7 @@ from nokv.proto.kv import Condition, Mutation, MutationOp
 from nokv.proto.region import FIRST_EPOCH, Region
 
 REGION = Region(RegionId(1), b"", b"m", FIRST_EPOCH, ())
+WITHOUT_COORDINATOR = Limits(lacks_coordinator=1)
 MANY_KEYS = [b"a%d" % number for number in range(ONE_PHASE_KEYS_MAX + 1)]
 
 
@@ -50,7 +51,7 @@ def silent_oracle() -> LeaderTimestamps:
     ],
 )
 def test_a_write_takes_the_cheapest_protocol_that_can_commit_it(write: CommitAttempt, protocol: CommitProtocol) -> None:
-    assert choose_protocol(write, REGION, Limits(), answering_oracle()) is protocol
+    assert choose_protocol(write, REGION, WITHOUT_COORDINATOR, answering_oracle()) is protocol
 
 
 @pytest.mark.parametrize(
@@ -64,24 +65,28 @@ def test_a_write_takes_the_cheapest_protocol_that_can_commit_it(write: CommitAtt
     ],
 )
 def test_a_leader_coordinates_a_small_write_over_several_regions(write, timestamps, protocol) -> None:
-    assert choose_protocol(write, REGION, Limits(data_format=8), timestamps()) is protocol
+    assert choose_protocol(write, REGION, Limits(), timestamps()) is protocol
 
 
 def test_with_a_silent_oracle_the_client_reads_the_conditions_but_commits_a_put_in_one_request() -> None:
     nodes = silent_oracle()
 
-    assert choose_protocol(insert(b"a"), REGION, Limits(), nodes) is CommitProtocol.LOCKS
-    assert choose_protocol(put(b"a"), REGION, Limits(), nodes) is CommitProtocol.ONE_REQUEST
+    assert choose_protocol(insert(b"a"), REGION, WITHOUT_COORDINATOR, nodes) is CommitProtocol.LOCKS
+    assert choose_protocol(put(b"a"), REGION, WITHOUT_COORDINATOR, nodes) is CommitProtocol.ONE_REQUEST
 
 
 def test_a_write_whose_leader_has_no_lease_takes_two_phases() -> None:
     write = insert(b"a", leased=[Condition(b"z")])
 
     assert (
-        choose_protocol(write, REGION, Limits(), answering_oracle(), Declined.NOT_STAMPED) is CommitProtocol.TWO_PHASES
+        choose_protocol(write, REGION, WITHOUT_COORDINATOR, answering_oracle(), Declined.NOT_STAMPED)
+        is CommitProtocol.TWO_PHASES
     )
 
 
 @pytest.mark.parametrize("declined", Declined)
 def test_a_declined_commit_in_one_request_is_not_chosen_again(declined: Declined) -> None:
-    assert choose_protocol(put(b"a"), REGION, Limits(), answering_oracle(), declined) is not CommitProtocol.ONE_REQUEST
+    assert (
+        choose_protocol(put(b"a"), REGION, WITHOUT_COORDINATOR, answering_oracle(), declined)
+        is not CommitProtocol.ONE_REQUEST
+    )

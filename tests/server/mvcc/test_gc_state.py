@@ -9,6 +9,7 @@ from nokv.proto.errors import LockNotFound, SnapshotTooOld, TxnNotFound
 from nokv.proto.ids import RegionId, Ts
 from nokv.proto.kv import (
     BatchGetRequest,
+    BatchRollbackRequest,
     CheckTxnStatusReply,
     CheckTxnStatusRequest,
     CommitRequest,
@@ -96,6 +97,16 @@ def test_reads_below_the_safe_point_are_refused_except_at_zero() -> None:
     assert evaluate_read(engine, GetRequest(E, b"k", ms(10)), safe_point=ms(10)) == GetReply(None)
     assert evaluate_read(engine, GetRequest(E, b"k", Ts(0)), safe_point=ms(10)) == GetReply(None)
     assert evaluate_read(engine, ScanRequest(E, b"", b"", 5, Ts(0)), safe_point=ms(10)) == ScanReply(())
+
+
+def test_a_rollback_record_below_the_collection_does_not_deny_a_commit() -> None:
+    """A coordinator that repeats a commit rolls its primary back, although the commit record may be collected."""
+    engine = MemoryEngine()
+    evaluate(engine, BatchRollbackRequest(E, (b"k",), ms(5)), safe_point=ms(10), collected=ms(10))
+    check = CheckTxnStatusRequest(E, b"k", ms(5), Ts(0), ms(50))
+
+    assert evaluate(engine, check, safe_point=ms(10), collected=ms(10)) == SnapshotTooOld(ms(5), ms(10))
+    assert isinstance(evaluate(engine, check, safe_point=ms(10), collected=ms(5)), CheckTxnStatusReply)
 
 
 def test_the_outcome_of_collected_transactions_is_reported_as_unknown() -> None:

@@ -91,7 +91,7 @@ class Commits:
             ConflictError, LockedError: the write has a snapshot, and another transaction has won (precedence.py).
             NokvError: `outcome` says whether the write may be applied.
         """
-        progress = write.progress
+        progress = ctx.progress = write.progress
         attempt = first_attempt(write)
         if write.fence is not None:
             attempt = await self._fenced(ctx, attempt, write.fence)
@@ -130,6 +130,7 @@ class Commits:
                         await self.commit(ctx, write)
                     return progress.commit_ts
                 except NokvError as error:
+                    progress.add_to(error)
                     if error.outcome != "unknown" or isinstance(error, CommitUnknownError):
                         raise
                     raise self._unknown_error(ctx, write.mutations[0].key, progress.start_ts) from error
@@ -155,7 +156,7 @@ class Commits:
             progress = write.progress
             if route is not None and first_attempt(write).lies_in(route.region):
                 if progress.outcome is not Outcome.UNKNOWN:
-                    progress.start_ts = new_ts
+                    progress.begin(new_ts)
                 progress.note(Event.SENT)
                 body = OnePhaseRequest(route.region.epoch, tuple(write.mutations), progress.start_ts, True)
                 requests.append(RegionRequest(Kind.KV_ONE_PHASE, route, body))
@@ -213,6 +214,10 @@ class Commits:
                 return
             attempt, declined = await self._after_decline(ctx, attempt, result)
 
+        # A loader repeats a write with an unknown outcome, which may exceed the limits of one request by now.
+        primary = attempt.mutations[0].key
+        if progress.outcome is Outcome.UNKNOWN and await self._parts.resolver.settle(ctx, (primary,), progress):
+            return
         if attempt.snapshot_ts:
             await self.general.commit_at_snapshot(ctx, write, attempt, protocol)
         else:

@@ -2,7 +2,8 @@
 commits (nokv.workers.transactions.coordinator). Lost answers and new leaders are handled as for any other request.
 
 A coordinator does not wait for other transactions, and does not look for other leaders. It hands such a commit back,
-and the client continues it with the same start timestamp.
+and the client continues it with the same start timestamp. But after an unanswered request, another coordinator may
+still run the commit. The client then lets the primary's region decide (`LockResolver.settle`).
 """
 
 from typing import Final
@@ -20,6 +21,7 @@ from nokv.proto.coordination import ROUTES_MAX, CoordinatedRequest
 from nokv.proto.errors import ErrorDetail, RolledBack
 from nokv.proto.frame import Kind, encode_body
 from nokv.proto.ids import Ts
+from nokv.proto.kv import OnePhaseReply
 from nokv.proto.region import Region
 
 PAUSE_S: Final = 1.0
@@ -45,6 +47,7 @@ class CoordinatedCommit(OnePhaseCommit):
         self._kind = self._stamped_kind = Kind.KV_COORDINATED
         self._plain_kind = 0
         self._lookups: Final = parts.lookups
+        self._background: Final = parts.background
         self._first_region: Final = region
         self._has_two_phases: Final = has_two_phases
         self._is_disposable: Final = is_disposable
@@ -73,7 +76,7 @@ class CoordinatedCommit(OnePhaseCommit):
         """Find the other regions."""
         sender = self._parts.sender
         attempt = self._attempt
-        self._progress.start_ts = attempt.snapshot_ts
+        self._progress.begin(attempt.snapshot_ts)
         if not sender.leader_timestamps.allows(Kind.KV_COORDINATED):
             return Declined.NOT_STAMPED
 
@@ -124,3 +127,10 @@ class CoordinatedCommit(OnePhaseCommit):
         if self._progress.outcome is Outcome.BLOCKED:
             return Declined.HANDED_BACK
         return await super()._decline(reason)
+
+    async def _settle(self) -> OnePhaseReply | None:
+        """After a rollback, also remove the locks that a coordinator may have taken."""
+        reply = await super()._settle()
+        if reply is None:
+            self._background.roll_back(self._attempt, self._progress, self._ctx.trace, has_locks=True)
+        return reply

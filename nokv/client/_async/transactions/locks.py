@@ -22,8 +22,9 @@ from nokv.client.base.backoff import BACKOFF_S_MAX, pause_for_lock
 from nokv.client.calls.attempt_timeout import ATTEMPT_S
 from nokv.client.calls.call_context import CallContext
 from nokv.client.calls.contention import WAIT_MS_MIN
-from nokv.client.errors import NokvError, TimeoutError, UnavailableError, error_of
+from nokv.client.errors import NokvError, SnapshotTooOldError, TimeoutError, UnavailableError, error_of
 from nokv.client.limits import BytesLike, Duration, checked_key
+from nokv.client.outcome import Progress
 from nokv.client.results import TxnStatus
 from nokv.client.routing.retry import txn_log
 from nokv.client.timestamps import checked_ts, refuse_unix_time
@@ -33,7 +34,7 @@ from nokv.commits.content import WINDOW_KEYS_MAX
 from nokv.commits.requests import RegionRequest
 from nokv.proto.errors import KeyIsLocked
 from nokv.proto.frame import Kind, encode_body
-from nokv.proto.ids import Ts, physical_ms
+from nokv.proto.ids import LATEST, Ts, physical_ms
 from nokv.proto.kv import CheckTxnStatusReply, CheckTxnStatusRequest, ResolveLockReply, ResolveLockRequest, TxnAction
 from nokv.proto.region import Region
 from nokv.proto.waiting.reservations import AwaitUnlockRequest, decode_await_unlock_reply
@@ -52,9 +53,14 @@ TIME_LEFT_S_MIN: Final = 0.5
 """A call with less time left does not wait for a lock at the leader. The leader checks its timers only once per tick,
 so its answer could come after the call's deadline."""
 
+_END_OF_TIME: Final = Ts(LATEST - 1)
 _KeysIn = Callable[[Region], tuple[bytes, ...]]
 _decode_status: Final = msgspec.msgpack.Decoder(CheckTxnStatusReply).decode
 _decode_resolved: Final = msgspec.msgpack.Decoder(ResolveLockReply).decode
+
+
+def _alive_error() -> NokvError:
+    return NokvError("the transaction is alive", code="alive")
 
 
 class LockResolver:
@@ -145,9 +151,9 @@ class LockResolver:
             if await self.wait(ctx, live[0].lock, delay_s):
                 await self._sender.pause(ctx, delay_s)
 
-    async def settle(self, ctx: CallContext, primaries: Iterable[bytes], start_ts: Ts) -> Ts:
-        """Find the final outcome of a write that its client has given up. Returns the commit timestamp, or 0 if the
-        write was not applied and never will be.
+    async def settle(self, ctx: CallContext, primaries: Iterable[bytes], progress: Progress) -> Ts:
+        """End an attempt of this client, and record its outcome in `progress`. Returns the commit timestamp, or 0 if
+        the attempt was not applied and never will be.
 
         For a batch of calls, `primaries` has one key of each call. The batch counts as committed only if all these keys
         have the same commit timestamp. Checking one key is not enough, because another user may have committed that key
@@ -156,14 +162,25 @@ class LockResolver:
         Raises:
             NokvError: as `resolve`.
         """
-        now_ts = await self._oracle.get_timestamp(ctx)
         found = set()
         for key in primaries:
-            status = await self.ask(ctx, key, start_ts, now_ts)
-            found.add(Ts(0) if status is None else status.commit_ts)
+            found.add(await self._commit_or_rollback(ctx, key, progress.start_ts))
             if 0 in found or len(found) > 1:
-                return Ts(0)
-        return found.pop()
+                found = {Ts(0)}
+                break
+        progress.decide(found.pop())
+        return progress.commit_ts
+
+    async def _commit_or_rollback(self, ctx: CallContext, primary: bytes, start_ts: Ts) -> Ts:
+        """Return the commit timestamp of a transaction, or roll it back and return 0.
+
+        A coordinator may have locked the primary, and a late request could still commit that lock. At _END_OF_TIME
+        the lock has expired, so the region rolls it back. Only a new leader may spare the lock for a moment.
+        """
+        while (status := await self.ask(ctx, primary, start_ts, _END_OF_TIME)) is not None and status.lock_ttl_ms:
+            await self._sender.back_off(ctx, _alive_error())
+        # Without a status, another user has locked the key with this start_ts, which also excludes the commit.
+        return Ts(0) if status is None else status.commit_ts
 
     def is_new(self, lock: KeyIsLocked, now_ts: Ts) -> bool:
         """Whether the owner of a lock began at about `now_ts`, and is not known to have ended."""
@@ -258,6 +275,9 @@ class LockResolver:
         except StatusWithheldError:
             # This user may not decide the transaction. Treat it as alive until the region's leader resolves the lock.
             status = None
+        except SnapshotTooOldError:
+            # Garbage collection keeps the commit record of a primary until all locks of its transaction are resolved.
+            status = CheckTxnStatusReply(TxnAction.LOCK_NOT_EXIST_ROLLBACK, Ts(0), 0)
         # If the region has no record of the transaction, the prewrite of the primary may still be on its way.
         return status if status is not None else CheckTxnStatusReply(TxnAction.NONE, Ts(0), max(1, left_ms))
 
@@ -363,7 +383,7 @@ class AsyncLocks:
         """Like `outcome`, but within the existing call `ctx` and its deadline."""
         while (status := await self._status(ctx, primary, start_ts)).state == "alive":
             delay_s = ctx.backoff(at_most_s=pause_for_lock(status.ttl_left or BACKOFF_S_MAX))
-            ctx.retrying(NokvError("the transaction is alive", code="alive"), delay_s)
+            ctx.retrying(_alive_error(), delay_s)
             await self._sender.pause(ctx, delay_s)
         return status.commit_ts or None
 

@@ -129,13 +129,14 @@ class OnePhaseCommit:
             if not attempt.lies_in(self._region):
                 return Declined.MANY_REGIONS
 
-        progress.start_ts = attempt.snapshot_ts or progress.start_ts
+        if attempt.snapshot_ts:
+            progress.begin(attempt.snapshot_ts)
         if attempt.stamp_ts and self._plain_kind:
             self._kind = self._plain_kind
         elif attempt.stamp_ts or not sender.leader_timestamps.allows(self._kind):
             return await self._change_to_plain()
         elif not attempt.snapshot_ts and progress.outcome is not Outcome.UNKNOWN:
-            progress.start_ts = self._parts.oracle.write_ids.take()
+            progress.begin(self._parts.oracle.write_ids.take())
             if not progress.start_ts:
                 await self._start_anew(refill=True)
         return None
@@ -218,12 +219,10 @@ class OnePhaseCommit:
                 assert isinstance(refusal, KeyIsLocked)
                 return await self._wait_for_owner(refusal)
             case WriteStep.NEW_START:
-                self._progress.note(Event.RULED_OUT)
                 self._has_conflicted = True
                 await sender.back_off(ctx, error_of(refusal))
                 await self._start_anew()
             case WriteStep.FAIL:
-                self._progress.note(Event.RULED_OUT)
                 raise error_for(self._attempt, refusal)
         return None
 
@@ -267,7 +266,7 @@ class OnePhaseCommit:
         progress = self._progress
         duplicates_fail_too = reason is Declined.TOO_LARGE and progress.outcome is not Outcome.UNKNOWN
         if duplicates_fail_too or progress.outcome not in MAY_COMMIT_LATER:
-            progress.note(Event.RULED_OUT)
+            progress.note(Event.WITHDRAWN)
             return reason
 
         if (reply := await self._settle()) is not None:
@@ -279,8 +278,7 @@ class OnePhaseCommit:
     async def _settle(self) -> kv.OnePhaseReply | None:
         """Ask the region for the outcome of the requests sent so far. Returns None if the write is now rolled back."""
         self._kind = Kind.KV_CHECK_TXN_STATUS
-        commit_ts = await self._parts.resolver.settle(self._ctx, self._primaries(), self._progress.start_ts)
-        self._progress.decide(commit_ts)
+        commit_ts = await self._parts.resolver.settle(self._ctx, self._primaries(), self._progress)
         return kv.OnePhaseReply(commit_ts) if commit_ts else None
 
     def _primaries(self) -> Iterable[bytes]:
@@ -292,7 +290,7 @@ class OnePhaseCommit:
     async def _start_anew(self, *, refill: bool = False) -> None:
         """Give a blind write a new start timestamp. The oracle issues it during the call, so the leader need not fetch
         another timestamp, and the write can use the plain kind of request."""
-        self._progress.start_ts = await self._parts.oracle.get_timestamp(self._ctx, refill=refill)
+        self._progress.begin(await self._parts.oracle.get_timestamp(self._ctx, refill=refill))
         self._kind = self._plain_kind or self._stamped_kind
 
     async def _change_to_plain(self) -> Declined | None:

@@ -61,13 +61,13 @@ class BackgroundCommits(Forkable):
     # ---- cleanup ----------------------------------------------------------------------------------------------------
 
     def roll_back(self, attempt: CommitAttempt, progress: Progress, trace: int, *, has_locks: bool) -> None:
-        """Make sure that a delayed duplicate of a refused request cannot commit. REQUIRES: the outcome is BLOCKED."""
+        """Roll back an attempt and its locks in the background. REQUIRES: no request of the attempt is unanswered."""
         machine = CommitMachine(attempt, progress, None, self._sender.session.limits)
         if has_locks:
             machine.inherit_locks()
         machine.give_up()
         self.clean_up(machine, trace)
-        progress.note(Event.RULED_OUT)
+        progress.note(Event.WITHDRAWN)
 
     def clean_up(self, machine: CommitMachine, trace: int) -> bool:
         """End the heartbeats of a decided commit, and queue its cleanup. Returns False if the queue is full."""

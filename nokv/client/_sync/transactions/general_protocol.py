@@ -6,16 +6,16 @@
 1. A blind write takes a snapshot. The conditions are read at the snapshot, unless steps 2 and 3 can check them.
 2. The keys outside the primary's region are locked, in all regions at once.
 3. The primary's region commits its own keys in one request. This decides the write, and the caller returns.
-4. The leader of the primary's region asks the other regions to turn their locks into commit records. For a large write
-   or an older data format, the client does this in the background (background_commits.py).
+4. The leader of the primary's region asks the other regions to turn their locks into commit records. For a large
+   write, the client does this in the background (background_commits.py).
 
 For example, `put_many({b"a": 1, b"z": 2})` with a split at "m" locks "z", commits "a", and returns.
 A write instead locks all keys and commits in two phases if it is too large, if step 2 has to wait, or if it has atomic
 updates or serializable reads outside the primary's region.
 
 This module does step 1, and repeats a blind write after a conflict. For a small write, the leader of the primary's
-region does steps 2 to 4 (`CoordinatedCommit`). `LockingCommit` does them for a large write, for one that has queued for
-its keys or has been handed back, and at an older data format. Only a leader's prewrites check conditions.
+region does steps 2 to 4 (`CoordinatedCommit`). `LockingCommit` does them for a large write, and for one that has queued
+for its keys or has been handed back. Only a leader's prewrites check conditions.
 
 Concurrent blind writes with conditions, such as inserts, first try steps 2 to 4 as one transaction. They then share its
 requests and locks (`python -m ops.bench.scaling.workers`, load `global`). After a refusal, each write continues by
@@ -23,7 +23,6 @@ itself.
 """
 
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple
 
@@ -47,8 +46,7 @@ from nokv.client.transactions.protocols import CommitProtocol
 from nokv.client.transactions.write import ConditionError, Write
 from nokv.commits.attempt import CommitAttempt, joined
 from nokv.proto.coordination import BYTES_MAX, KEYS_MAX
-from nokv.proto.formats import COORDINATING_FORMAT
-from nokv.proto.ids import StoreId, Ts
+from nokv.proto.ids import Ts
 from nokv.proto.kv import Condition
 
 RECENT_S: Final = 0.25
@@ -57,8 +55,6 @@ start timestamp. And older transactions have precedence, so a write with an old 
 reservations of these clients."""
 FRESH_S: Final = 10.0
 """After a prefetched timestamp has caused a conflict, writes without conditions take a new one for this long."""
-FORMAT_S: Final = 10.0
-"""How often a client asks whether the data format allows coordinated commits by now."""
 
 
 class _Insert(NamedTuple):
@@ -78,7 +74,6 @@ class GeneralProtocol:
         self._reservations = parts.common.reservations
         self._now = sender.net.now
         self._fresh_until_s = 0.0
-        self._format_due_s: float | None = None
         self._coalescer: BlockingCoalescer[_Insert, None] = BlockingCoalescer(
             sender.net, sender.cache, self._try_together, self._try_singly, writes=True
         )
@@ -175,11 +170,8 @@ class GeneralProtocol:
     ) -> None:
         """Commit an attempt that has a snapshot and no stable keys."""
         progress = write.progress
-        route = self._sender.route_of(ctx, attempt.mutations[0].key)
-        region = route.region
+        region = (self._sender.route_of(ctx, attempt.mutations[0].key)).region
         last_region = region if chosen is not CommitProtocol.TWO_PHASES and attempt.can_end_in(region) else None
-        if self._sender.session.limits.data_format < COORDINATING_FORMAT:
-            self._ask_for_format(ctx, route.leader_store)
 
         try:
             if chosen is CommitProtocol.COORDINATED and ctx.reservation is None:
@@ -198,14 +190,6 @@ class GeneralProtocol:
         finally:
             if progress.outcome is Outcome.BLOCKED:
                 self._parts.background.roll_back(attempt, progress, ctx.trace, has_locks=True)
-
-    def _ask_for_format(self, ctx: CallContext, store_id: StoreId) -> None:
-        """Now and then, ask a node that the commit needs anyway whether the data format has risen."""
-        due_s = self._format_due_s
-        if due_s is None or self._now() >= due_s:
-            self._format_due_s = self._now() + FORMAT_S
-            if due_s is not None:
-                self._sender.refresh_limits(ctx, store_id)
 
     def _after_reading(
         self, ctx: CallContext, attempt: CommitAttempt, conditions: Sequence[Condition]
@@ -250,10 +234,13 @@ class GeneralProtocol:
 
         begun_s, ts = self.recent_snapshot(ctx)
         attempt = insert.attempt.at_snapshot(ts, begun_s, yields=True)
-        with suppress(ConflictError, ConditionError, AlreadyExistsError, SnapshotTooOldError):
+        try:
             CoordinatedCommit(self._parts, ctx, attempt, insert.progress, region, is_disposable=True).commit()
-            return True
-        return False
+        except ConflictError, ConditionError, AlreadyExistsError, SnapshotTooOldError:
+            if not insert.progress.is_refused:
+                raise
+            return False
+        return True
 
     def _try_together(
         self, ctx: CallContext, pending: Callable[[], tuple[_Insert, ...]], _on_refusal: OnRefusal
@@ -273,7 +260,7 @@ class GeneralProtocol:
             return dict.fromkeys(keys)
 
         for member in members:
-            member.start_ts = ts
+            member.begin(ts)
             member.note(Event.HANDED_OVER)
         attempt = attempt.at_snapshot(ts, begun_s, yields=True)
         progress = Progress()

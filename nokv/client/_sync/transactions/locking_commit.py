@@ -85,7 +85,7 @@ class LockingCommit:
         ctx = self._ctx
         machine = self._machine
         progress = ctx.progress = self._progress
-        progress.start_ts = self._attempt.snapshot_ts
+        progress.begin(self._attempt.snapshot_ts)
 
         error = None
         try:
@@ -98,8 +98,10 @@ class LockingCommit:
             machine.give_up()
             if machine.phase is Phase.UNKNOWN:
                 progress.note(Event.LOST)
-            else:
+            elif machine.commit_ts:
                 progress.decide(machine.commit_ts)
+            else:
+                progress.note(Event.WITHDRAWN)
             is_queued = self._background.clean_up(machine, ctx.trace)
 
         # If the cleanup queue is full, clean up here, so that the caller cannot commit faster than locks are removed.

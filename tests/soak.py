@@ -160,6 +160,7 @@ def chaos(rng: Random) -> Iterator[Command]:
         hurt = rng.choice(("child", "node", "pause", "mix"))
         programs: list[Command] = [
             ("transactions", "--seconds", "15", "--hurt", hurt, *calmer, *seed),
+            ("transactions", "--seconds", "30", "--workload", "pairs", "--late", "0.01", *calmer, *seed),
             ("regions", "--operations", "30", "--seconds", "60", *seed),
             ("crashes", "--rounds", "2", "--kill", rng.choice(("all", "children", "child")), *seed),
             ("network", "--seconds", "2"),

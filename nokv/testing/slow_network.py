@@ -5,6 +5,7 @@ listen on loopback, need no privileges, and run on a thread of the test's proces
 
 - Data keep their order. Without a delay, a relay costs about 0.1 ms for each message.
 - A delay applies to everything that is sent while it is set.
+- A *late* chunk breaks the connection for its sender, and is still forwarded afterwards, as by a proxy.
 """
 
 import asyncio
@@ -17,7 +18,18 @@ CHUNK_BYTES: Final = 64 << 10
 CHUNKS_MAX: Final = 1024
 """Chunks that a relay buffers for one connection. Further data waits in the sender, as on a real connection."""
 CLOSE_POLL_S: Final = 0.01
+LINGER_S: Final = 1.0
+"""How long the receiver of a late chunk keeps its connection, so that it has the time to read the chunk."""
 EVERYBODY: Final = frozenset({-1})
+
+
+class _LateChunkError(Exception):
+    """Ends both directions of a connection. `sink` gets the chunk after `seconds`."""
+
+    def __init__(self, sink: asyncio.StreamWriter, data: bytes, seconds: float) -> None:
+        self.sink: Final = sink
+        self.data: Final = data
+        self.seconds: Final = seconds
 
 
 class SlowNetwork:
@@ -29,6 +41,8 @@ class SlowNetwork:
         self._node_of = node_of
         self._delay_s = 0.0
         self._slow: Collection[int] = ()
+        self.lateness: Callable[[int, bytes], float | None] = lambda _connection, _data: None
+        """Gets the number of a connection and each of its chunks. Returns by how many seconds the chunk is late."""
 
         self._servers: list[asyncio.Server] = []
         self._connections: set[asyncio.Task[None]] = set()
@@ -105,12 +119,24 @@ class SlowNetwork:
                 for source, sink in ((reader, far_writer), (far_reader, writer)):
                     under_way: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(CHUNKS_MAX)
                     group.create_task(self._receive(source, under_way, ends))
-                    group.create_task(self._send(sink, under_way))
+                    group.create_task(self._send(sink, under_way, id(writer)))
+        except* _LateChunkError as errors:
+            late = errors.exceptions[0]
+            assert isinstance(late, _LateChunkError)
+            await self._send_late(late, opened)
         except* OSError:
             pass  # one side has closed the connection, or the node does not run
         finally:
             for one in opened:
                 one.transport.abort()
+
+    async def _send_late(self, late: _LateChunkError, opened: list[asyncio.StreamWriter]) -> None:
+        for one in opened:
+            if one is not late.sink:
+                one.transport.abort()
+        await asyncio.sleep(late.seconds)
+        late.sink.write(late.data)
+        await asyncio.sleep(LINGER_S)
 
     async def _find_source(self, writer: asyncio.StreamWriter, ends: set[int]) -> None:
         """Add the node that has opened a connection. The lookup is slow on a busy machine, so data passes meanwhile."""
@@ -125,7 +151,9 @@ class SlowNetwork:
             data = await source.read(CHUNK_BYTES)
             await under_way.put((self._loop.time() + self.delay_s(ends), data))
 
-    async def _send(self, sink: asyncio.StreamWriter, under_way: asyncio.Queue[tuple[float, bytes]]) -> None:
+    async def _send(
+        self, sink: asyncio.StreamWriter, under_way: asyncio.Queue[tuple[float, bytes]], connection: int
+    ) -> None:
         while True:
             due_s, data = await under_way.get()
             if due_s > self._loop.time():
@@ -133,5 +161,7 @@ class SlowNetwork:
             if not data:
                 sink.write_eof()
                 return
+            if (seconds := self.lateness(connection, data)) is not None:
+                raise _LateChunkError(sink, data, seconds)
             sink.write(data)
             await sink.drain()

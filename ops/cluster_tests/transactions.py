@@ -1,17 +1,19 @@
 """Runs transactions while servers and clients are killed, and checks every one of them.
 
-Client processes run the workloads of nokv.testing.workloads (banks, lists, registers, counters, a ring, scans, watches,
-serializable transactions) on a real cluster. A random server process is killed every 3 s, and a random client every
-5 s. A new client replaces each killed one, so other clients must resolve its locks. `--hurt node` kills whole nodes and
-starts them again, `--hurt pause` suspends server processes, and `--hurt mix` does all three. At the end, every second
-client is killed, the others stop, and all data are read once more. The run passes if:
+Client processes run the workloads of nokv.testing.workloads (banks, lists, registers, counters, pairs, a ring, scans,
+watches, serializable transactions) on a real cluster. A random server process is killed every 3 s, and a random client
+every 5 s. A new client replaces each killed one, so other clients must resolve its locks. `--hurt node` kills whole
+nodes and starts them again, `--hurt pause` suspends server processes, and `--hurt mix` does all three. At the end,
+every second client is killed, the others stop, and all data are read once more. With `--late`, all connections pass a
+proxy that delivers some writes and some messages of coordinators late (ops.cluster_tests.late_messages). The run passes
+if:
 
 - all histories are valid: registers are linearizable; lists have no anomaly that snapshot isolation in real time
   forbids (G0, G1a, G1b, G1c, lost update and all other cycles); serializable transactions have no cycle at all; every
   audit has the right sum; counters, ring and scans pass their checkers;
 - the outcome of every transaction is known, or the client has found it out later, or the client was killed;
 - no lock is left 10 s after the last client has ended, all replicas are equal, and no log contains a traceback;
-- the run proves something: enough operations, at least one kill of each kind, and half of the operations succeeded.
+- the run proves something: enough operations, at least one fault of each kind, and half of the operations succeeded.
 
 `--workload counter --clients 32 --count 1000 --by add|run` kills nothing: 32 clients increment a counter 1,000 times
 each, and it must then be exactly 32,000 (ops.cluster_tests.checks.counter_sum).
@@ -43,6 +45,7 @@ from nokv.testing.workloads.client_process import ClientProcess, ClientSettings
 from nokv.testing.workloads.site import Site, Workload
 from ops.cluster_tests.checks.counter_sum import Options as SumOptions
 from ops.cluster_tests.checks.counter_sum import Sum, add_up
+from ops.cluster_tests.late_messages import LateMessages
 from ops.cluster_tests.load import SHOWN, unequal_regions
 from ops.cluster_tests.program import Log, Program
 
@@ -76,6 +79,7 @@ class Options(Struct, frozen=True):
     hurt: str = "child"
     kill_server_s: float = 3.0
     kill_client_s: float = 5.0
+    late: float = 0.0
     timeout_s: float = 3.0
     """Shorter than some outages, so that there are both retries and unknown outcomes."""
     locks_gone_s: float = 10.0
@@ -121,6 +125,9 @@ class Report(Struct):
     seed: int
     servers_hurt: int
     clients_killed: int
+    late_messages: int
+    coordinated_commits: int
+    """Only the proxy of `late` counts them."""
     operations: int
     ok: int
     failed: int
@@ -146,7 +153,7 @@ def run(options: Options, *, log: Log) -> Report | Sum:
         counter = SumOptions(options.by, options.clients, options.count, options.nodes, options.workers)
         return add_up(counter, say=log)
     data_dir = Path(options.data_dir) if options.data_dir else None
-    with LocalCluster(options.nodes, options.workers, data_dir=data_dir) as cluster:
+    with LocalCluster(options.nodes, options.workers, data_dir=data_dir, relayed=bool(options.late)) as cluster:
         with tempfile.TemporaryDirectory(prefix="nokv-histories-") as directory:
             histories = cluster.data_root / "histories" if data_dir is not None else Path(directory)
             histories.mkdir(exist_ok=True)
@@ -174,6 +181,9 @@ class _Run:
         self._began = time.monotonic()
         self._servers_hurt = 0
         self._clients_killed = 0
+        self._proxy = LateMessages(Random(options.seed), options.late)
+        if cluster.network is not None:
+            cluster.network.lateness = self._proxy.lateness
         self._own = {name: History() for name in names}
         """Reads after the run, by workload."""
         self._now = Ts(0)
@@ -188,6 +198,7 @@ class _Run:
             for at in range(self._options.processes):
                 self._start_client(names[at % len(names)])
             self._run_faults()
+            self._proxy.share = 0.0
             self._stop_clients()
         finally:
             for client in self._clients:
@@ -377,12 +388,18 @@ class _Run:
             void.append("no server was killed or paused")
         if options.kill_client_s and not self._clients_killed:
             void.append("no client was killed")
+        if options.late:
+            self._step(f"{self._proxy.late} late messages, {self._proxy.commits} coordinated commits")
+            if not self._proxy.late:
+                void.append("no message was late")
         report = Report(
             workload=options.workload,
             seconds=options.seconds,
             seed=options.seed,
             servers_hurt=self._servers_hurt,
             clients_killed=self._clients_killed,
+            late_messages=self._proxy.late,
+            coordinated_commits=self._proxy.commits,
             operations=operations,
             ok=ok,
             failed=sum(one.failed for one in results),
@@ -439,6 +456,7 @@ PROGRAM: Final = Program(
         "hurt": {"choices": HURTS, "help": "what happens to servers"},
         "kill_server_s": {"help": "time between two faults; 0: none"},
         "kill_client_s": {"help": "time between two killed clients; 0: none"},
+        "late": {"help": "share of the writes that a proxy delivers late, such as 0.01"},
         "timeout_s": {"help": "of each call and transaction"},
         "locks_gone_s": {"help": "time after which no lock may be left"},
         "count": {"help": "counter: increments of each client"},

@@ -130,6 +130,17 @@ def test_transactions_are_correct_while_servers_and_clients_are_killed() -> None
 
 
 @pytest.mark.xdist_group("transactions")
+def test_commits_are_applied_once_while_a_proxy_delivers_requests_late() -> None:
+    lines: list[str] = []
+    options = transactions.Options("pairs", 8, processes=2, kill_server_s=0, kill_client_s=0, late=0.02)
+
+    report = transactions.run(options, log=lines.append)
+
+    assert report.passed, "\n".join(lines)
+    assert report.late_messages and report.coordinated_commits
+
+
+@pytest.mark.xdist_group("transactions")
 @pytest.mark.parametrize("by", ["add", "run"])
 def test_a_counter_equals_the_number_of_its_increments(by: str) -> None:
     lines: list[str] = []

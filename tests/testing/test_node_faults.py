@@ -70,6 +70,23 @@ def test_a_relay_delays_both_directions_and_keeps_all_data_in_order(echo: int) -
     lease.close()
 
 
+def test_a_late_chunk_arrives_after_its_sender_has_lost_the_connection() -> None:
+    lease, network = PortLease(1), SlowNetwork(lambda *_ports: 1)
+    network.lateness = lambda _connection, data: DELAY_S if data == b"late" else None
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        network.relay(lease.ports[0], 2, server.getsockname()[1], for_nodes=False)
+        with socket.create_connection(("127.0.0.1", lease.ports[0]), timeout=10) as sender, server.accept()[0] as node:
+            began = time.monotonic()
+            sender.sendall(b"late")
+
+            with suppress(ConnectionResetError):
+                assert sender.recv(1) == b""
+            assert node.recv(4) == b"late"
+            assert time.monotonic() - began >= DELAY_S
+    network.close()
+    lease.close()
+
+
 def test_closing_the_relays_logs_no_error_for_an_open_connection(echo: int, caplog: pytest.LogCaptureFixture) -> None:
     lease, network = PortLease(1), SlowNetwork(lambda *_ports: 1)
     network.relay(lease.ports[0], 2, echo, for_nodes=False)

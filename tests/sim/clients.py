@@ -73,7 +73,7 @@ class Clients:
             self._create_client(seat)
 
     def _create_client(self, seat: int) -> None:
-        client = self.connect(seat)
+        client = self.connect(seat, self._cluster.options.timeout_s)
         work = [self._work(client) for _ in range(TASKS_EACH)]
         if self._cluster.options.config.gc != GcSection():
             work.append(self._check_snapshots(client))

@@ -33,6 +33,7 @@ from nokv.testing.workloads.bank import Bank
 from nokv.testing.workloads.catalog import WORKLOADS
 from nokv.testing.workloads.counter import Counter
 from nokv.testing.workloads.lists import Lists
+from nokv.testing.workloads.pairs import Pairs
 from nokv.testing.workloads.registers import Registers
 from nokv.testing.workloads.ring import Ring
 from nokv.testing.workloads.scans import Scans
@@ -61,6 +62,8 @@ STRICT: Final = (StrictLists.name, StrictRanges.name)
 LAYERS: Final = (Records.name, Queueing.name, Locking.name, Timers.name)
 """The workloads that run only on request: those that record snapshots and commits, and those of the layers."""
 SERIALIZABLE_SHARE: Final = 0.25
+PAIRS_SHARE: Final = 0.15
+LATE_FAULTS: Final = ("late-requests", "late-relays", "lost-answer")
 SCHEDULED_SHARE: Final = 0.25
 """Probability that the schedulers have other settings than the defaults."""
 PATIENT_SHARE: Final = 0.2
@@ -93,6 +96,11 @@ class Options(Struct, frozen=True):
     patient: int = 0
     """The store with twice as many `election_ticks` as the other stores, as while an operator changes this setting. 0
     means no store."""
+    timeout_s: float = 3.0
+    """The timeout of the calls of the workload's clients."""
+    is_eager: bool = False
+    """Whether clients use a coordinator and a prefetched snapshot again at once after these have failed. Their usual
+    pauses would take most of a run."""
     call_us: int = 0
     """The CPU time that workers report for a call. With a high value, few clients overload a worker."""
     data_format: int = NEWEST_FORMAT
@@ -155,6 +163,8 @@ def draw(
     )
     if options.workload == Contention.name:
         options = _with_hot_keys(options)
+    if options.workload == Pairs.name:
+        options = _with_late_commits(options, kinds, always)
     call_us = Random(f"cpu {seed}").choice((20, 20 * MS))
     return msgspec.structs.replace(
         options,
@@ -168,7 +178,26 @@ def _workload(seed: int, names: str, usual: str) -> str:
     rng = Random(f"workload {seed}")
     if names:
         return rng.choice(names.split(","))
+    if Random(f"pairs {seed}").random() < PAIRS_SHARE:
+        return Pairs.name
     return rng.choice(SERIALIZABLE) if rng.random() < SERIALIZABLE_SHARE else usual
+
+
+def _with_late_commits(options: Options, kinds: tuple[str, ...], always: frozenset[str]) -> Options:
+    """Several regions, all faults that make commits late, and calls that wait for longer than garbage collection keeps
+    the record of their commit. Other faults are rarer, because garbage collection needs all regions."""
+    rates = {kind: rate if kind in always else rate / 10 for kind, rate in options.rates.items()}
+    rates |= {kind: _rate(options.seed, kind, always=True) for kind in kinds if kind in LATE_FAULTS}
+    gc = GcSection(lifetime_ms=1000, interval_ms=100, turn_ms=20)
+    config = msgspec.structs.replace(options.config, gc=gc)
+    return msgspec.structs.replace(
+        options,
+        regions=max(3, options.regions),
+        rates=rates,
+        timeout_s=10.0,
+        config=config,
+        is_eager=options.seed % 4 != 3,
+    )
 
 
 def _with_hot_keys(options: Options) -> Options:
@@ -293,6 +322,7 @@ def make_workload(options: Options) -> Workload:
         "lists": lambda: Lists(keys=6, length=20),
         "bank": lambda: Bank(accounts=8),
         "counter": lambda: Counter(counters=2),
+        "pairs": lambda: Pairs(registers=6, counters=6),
         "ring": lambda: Ring(nodes=8),
         "scans": lambda: Scans(keys_each=12),
         "contention": lambda: Contention(),

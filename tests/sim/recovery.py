@@ -137,6 +137,8 @@ class Transfers:
 class RecoveryWorld(World):
     """A cluster that loses its majority."""
 
+    keeps_all_commits = False
+
     def __init__(self, options: Options, out: Callable[[str], None] | None = None) -> None:
         self._transfers: Final = Transfers()
         super().__init__(options, out, self._transfers)

@@ -7,15 +7,13 @@ operations over several seconds, in which leases and locks expire.
 
 from random import Random
 from typing import Final
-from unittest.mock import patch
 
 from msgspec.structs import replace
 
-from nokv.client._async.transactions import coordinated_commit
 from nokv.config import NodeConfig
 from nokv.testing.checkers.history import Phase
-from tests.sim.options import MS, STRICT, Options, draw, log_uniform
-from tests.sim.world import SERVES_WITHIN_US, Report, World
+from tests.sim.options import LATE_FAULTS, MS, STRICT, Options, draw, log_uniform
+from tests.sim.world import SERVES_WITHIN_US, World
 
 OPERATIONS: Final = 60
 PAUSES_MAX: Final = 50
@@ -26,6 +24,7 @@ LOCAL_FAULTS: Final = (
     *("split", "merge", "move-worker", "jump", "disk-stall"),
     *("client-loss", "client-cut", "kill-client", "kill-child", "pause-child"),
     *("kill-in-commit", "pause-in-commit", "cut-in-commit"),
+    *LATE_FAULTS,
 )
 REPLICATED_FAULTS: Final = (
     "transfer-leader",
@@ -35,6 +34,8 @@ REPLICATED_FAULTS: Final = (
     "reordering",
     "leader-cut",
     "cut-in-commit",
+    "late-requests",
+    "late-relays",
 )
 """The faults for one node and for three nodes. Each of them has an effect within a short run."""
 RATE: Final = 5.0
@@ -67,17 +68,12 @@ def draw_short(seed: int, kinds: tuple[str, ...], workload: str) -> Options:
         config=NodeConfig(storage=options.config.storage),
         patient=0,
         call_us=0,
+        is_eager=seed % 4 != 3,
     )
 
 
 class ShortWorld(World):
     """A world whose faults begin with the first operation, and end after a number of operations."""
-
-    def run(self) -> Report:
-        """In most runs, clients use a coordinator again at once. Their usual pause would outlast the run."""
-        pause_s = coordinated_commit.PAUSE_S if self.options.seed % 4 == 3 else 0.0
-        with patch.object(coordinated_commit, "PAUSE_S", pause_s):
-            return super().run()
 
     def _warm_up(self) -> None:
         self.loop.run_until(lambda: bool(self.history.events), until_us=SERVES_WITHIN_US)

@@ -5,7 +5,7 @@
 3. The faults end. Every region must accept a write within a limited time. With the workload `contention`, every
    client must then make progress.
 4. The clients end. No lock may be left. When no lock is left, the clients do their final reads.
-5. All replicas must become equal, and the checkers judge the history.
+5. All replicas must become equal, and the checkers judge the history and the reported outcomes (outcomes.py).
 6. After a run with faults, a problem begins that lasts, and the health report must notice it (health.py).
 
 A run is void if faults were chosen and none occurred, or if fewer than half of the operations have succeeded although
@@ -16,13 +16,15 @@ nothing.
 import asyncio
 import gc
 import traceback
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from typing import Final
+from unittest.mock import patch
 
 from msgspec import Struct, structs
 
 from nokv import NokvError
+from nokv.client._async.transactions import coordinated_commit, general_protocol
 from nokv.config import NodeConfig, ScheduleSection, StorageSection, election_timeout_ms
 from nokv.manifest.processes import MERGED_AFTER_MS
 from nokv.runtime import fault_sites
@@ -38,6 +40,7 @@ from tests.sim.faults.clock import has_stepped
 from tests.sim.health import HealthCheck
 from tests.sim.impairments.kinds import PROBER
 from tests.sim.options import MS, Options, draw, make_workload
+from tests.sim.outcomes import OutcomeCheck
 from tests.sim.trace import Trace, TraceLog
 from tests.sim.watch import LOOK_EVERY_US, Broken, Watch
 
@@ -114,6 +117,8 @@ class World:
 
     compare_every_us = LOOK_EVERY_US
     """Time between two comparisons of all replicas."""
+    keeps_all_commits = True
+    """False if the run may lose committed data, so that a true outcome may become false."""
     ends_with_problem = False
     """Whether the run ends with a lasting problem, which checks the health report."""
 
@@ -129,6 +134,7 @@ class World:
         self.health: Final = HealthCheck(self.cluster, self.watch)
         self.time: Final = TimeCheck(self.cluster, self.watch)
         self.history: Final = History()
+        self.outcomes: Final = OutcomeCheck()
         self.workload: Final = workload or make_workload(options)
         self.clients: Final = Clients(self.cluster, self.workload, self.history)
         self.cluster.kill_client = self.clients.kill
@@ -147,9 +153,12 @@ class World:
         failure, anomalies = "", tuple[str, ...]()
         fault_sites.arm(self.cluster.sites.passed)
         try:
-            with simulated_machine(self.loop, self.options.seed):
+            with simulated_machine(self.loop, self.options.seed), self.outcomes.recording(), self._client_pauses():
                 self._run()
-            anomalies = tuple(anomaly.describe() for anomaly in self.workload.check(self.history.calls()))
+            found = self.workload.check(self.history.calls())
+            if self.keeps_all_commits:
+                found += self.outcomes.check()
+            anomalies = tuple(anomaly.describe() for anomaly in found)
             failure = anomalies[0] if anomalies else ""
             if self.ends_with_problem and not failure:
                 self._check_health()
@@ -161,6 +170,15 @@ class World:
             fault_sites.arm(None)
             self.loop.end()
         return self._report(failure, anomalies)
+
+    @contextmanager
+    def _client_pauses(self) -> Iterator[None]:
+        """See Options.is_eager."""
+        with ExitStack() as stack:
+            if self.options.is_eager:
+                stack.enter_context(patch.object(coordinated_commit, "PAUSE_S", 0.0))
+                stack.enter_context(patch.object(general_protocol, "FRESH_S", 0.0))
+            yield
 
     def _run(self) -> None:
         loop, options = self.loop, self.options

@@ -8,6 +8,7 @@ are killed, and in unit tests on a store with planted bugs.
 | `lists` | transactions of 1 to 5 reads and appends, mostly on a few keys | snapshot isolation and real-time order |
 | `bank` | transfers; audits in snapshots and transactions | total and balances |
 | `counter` | additions with `add`, or with a transaction that reads and writes | acknowledged <= value <= attempted |
+| `pairs` | `put_many`, `delete_many` and additions on two keys at once | each write is applied once, to both keys |
 | `ring` | rotations of three pointers, and walks around the ring | one cycle in every snapshot |
 | `scans` | keys are created and deleted, and scanned in small pages | keys that exist throughout are found |
 | `watch` | transactions; watches of all keys, which reconnect | each change is returned once and in order |

@@ -6,6 +6,7 @@ from typing import Final
 from nokv.testing.workloads.bank import Bank
 from nokv.testing.workloads.counter import Counter
 from nokv.testing.workloads.lists import Lists
+from nokv.testing.workloads.pairs import Pairs
 from nokv.testing.workloads.registers import Registers
 from nokv.testing.workloads.ring import Ring
 from nokv.testing.workloads.scans import Scans
@@ -16,6 +17,6 @@ from nokv.testing.workloads.watch import Watching
 
 WORKLOADS: Final[dict[str, Callable[[], Workload]]] = {
     workload.name: workload
-    for workload in (Registers, Lists, Bank, Counter, Ring, Scans, Watching, SerialLists, SerialRanges)
+    for workload in (Registers, Lists, Bank, Counter, Pairs, Ring, Scans, Watching, SerialLists, SerialRanges)
 }
 """Maps the name of each workload to a function that creates the workload in its usual size."""

@@ -5,7 +5,7 @@ only if nothing was or will be written; every other error means that the outcome
 - An operation is recorded before its request is sent. The end of an operation is always recorded too, even if
   the client is cancelled.
 - After an unknown outcome, the client continues under a new process id.
-- The client later asks the store for the outcome of each unknown transaction, at the latest at the end of its
+- The client later asks the store for the outcome of each unknown write, at the latest at the end of its
   work.
 """
 
@@ -87,7 +87,7 @@ class Actor:
         self._site = site
         self._process = site.history.new_process()
         self._values = site.client * VALUES_PER_CLIENT
-        self._unsettled: list[tuple[ProcessId, nokv.CommitUnknownError]] = []
+        self._unsettled: list[tuple[ProcessId, nokv.NokvError]] = []
 
     def new_value(self) -> int:
         """A number that no other operation writes."""
@@ -143,11 +143,11 @@ class Actor:
             return
         history.unknown(process, now, error.code)
         self._process = history.new_process()
-        if isinstance(error, nokv.CommitUnknownError):
+        if error.start_ts:
             self._unsettled.append((process, error))
 
     async def settle(self) -> None:
-        """Ask for the outcomes of unknown transactions. Transactions without a reply stay unknown, and the client asks
+        """Ask for the outcomes of unknown writes. Writes without a reply stay unknown, and the client asks
         for them again later."""
         site = self._site
         for _ in range(SETTLE_TRIES):
@@ -155,8 +155,9 @@ class Actor:
             self._unsettled = []
             for process, error in asked:
                 try:
-                    found = error.resolve(site.db)  # type: ignore[arg-type]  # of an AsyncClient it is awaited
-                    committed = await found  # type: ignore[misc]
+                    committed = await site.db.resolve(error)
+                except nokv.SnapshotTooOldError:
+                    pass  # garbage collection has removed the evidence, so the outcome stays unknown
                 except nokv.NokvError:
                     self._unsettled.append((process, error))
                     await asyncio.sleep(site.random.uniform(*PAUSE_S))

@@ -7,14 +7,17 @@ Raft must handle the replacement of a connection.
 - A connection between stores holds a limited number of messages.
 - A message that arrives at a cut link is either dropped or held. Held messages are delivered in order when the
   link is repaired, like data in the buffers of a kernel. The sender does not notice at once that a link is cut.
+- A *late* message is held until a fault releases it, while newer ones overtake it. A late request ends the connection
+  of its client, like a proxy that has accepted the request and still forwards it.
 - A link that loses packets delivers every message in order, like TCP: a connection stalls until a retransmission gets
   through, and then delivers all waiting messages at once.
 """
 
 from collections.abc import Callable
 from enum import Enum
+from functools import partial
 from random import Random
-from typing import Any, Final, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 import zmq
 
@@ -48,6 +51,19 @@ class RouterEnd(Protocol):
     def deliver_client(self, identity: bytes, message: bytes) -> None: ...
 
 
+class Transit(NamedTuple):
+    """A request of a client, or a message between stores, that is leaving."""
+
+    source: int
+    message: bytes
+    hold: Callable[[], Callable[[], None]]
+    """Makes the message late, and returns the function that releases it."""
+
+
+Interceptor = Callable[[Transit], bool]
+"""Returns whether it has held the message."""
+
+
 class Network:
     """All links between places. `routers` has the running routers of each store."""
 
@@ -71,6 +87,7 @@ class Network:
         self._held: dict[tuple[int, int], list[tuple[Callable[..., None], tuple[Any, ...]]]] = {}
         self.on_peer_message: Callable[[bytes], None] = lambda _message: None
         """Called for every message from one store to another."""
+        self.interceptors: Final[list[Interceptor]] = []
         self._next_identity = 0
         self._connections: dict[int, list[ClientConnection]] = {}
         self.lost = self.repeated = self.reordered = self.held = 0
@@ -101,6 +118,10 @@ class Network:
         """Whether no link is cut."""
         return not self._cuts
 
+    def is_cut_off(self, place: int) -> bool:
+        """Whether a place reaches no store."""
+        return all((place, store_id) in self._cuts for store_id in self.routers)
+
     # ---- moving ----------------------------------------------------------------------------------------------------
 
     def delay_us(self, source: int, target: int) -> int:
@@ -130,6 +151,10 @@ class Network:
             self._held.setdefault((source, target), []).append((callback, args))
         else:
             self.lost += 1
+
+    def is_intercepted(self, transit: Transit) -> bool:
+        """Offer a message to the interceptors. Returns whether one of them holds it."""
+        return any(intercept(transit) for intercept in tuple(self.interceptors))
 
     def chance(self, probability: float) -> bool:
         """Decide by chance whether something with this probability happens now."""
@@ -213,6 +238,8 @@ class PeerPipe:
         if net.chance(net.loss):
             net.lost += 1
             return
+        if net.interceptors and net.is_intercepted(Transit(source, message, partial(self._hold, message))):
+            return
         at_us = self._loop.now_us + self._stall_us() + net.delay_us(source, target)
         if net.chance(net.reordering):
             net.reordered += 1
@@ -226,6 +253,10 @@ class PeerPipe:
             net.repeated += 1
             again_us = at_us + net.delay_us(source, target)
             net.move(source, target, again_us, net.arrive_at_peer, (self, message, False))
+
+    def _hold(self, message: bytes) -> Callable[[], None]:
+        net = self._net
+        return lambda: net.move(self.source, self.target, self._loop.now_us, net.arrive_at_peer, (self, message, False))
 
     def close(self, linger: int = 0) -> None:
         """See zmq.Socket."""
@@ -252,6 +283,7 @@ class ClientConnection:
         self.identity: Final = identity
         self._listener: Final = listener
         self._open = True
+        self._is_held = False
         self._router: RouterEnd | None = None
         self._last_arrival_us = 0
         self._back_at_us = 0
@@ -261,18 +293,28 @@ class ClientConnection:
 
     def send(self, message: bytes) -> bool:
         """See connection.Connection."""
-        if self._open:
-            if self._net.chance(self._net.client_loss):
-                self._net.lost += 1
-            else:
-                self._send_to_store(self._request, message)
+        net = self._net
+        if not self._open:
+            return True
+        if self._is_held:  # the message that ends the connection may be lost
+            self._send_to_client(self._lost, "connection reset")
+        elif net.chance(net.client_loss):
+            net.lost += 1
+        elif not net.is_intercepted(Transit(self.place, message, partial(self._hold, message))):
+            self._send_to_store(self._request, message)
         return True
+
+    def _hold(self, message: bytes) -> Callable[[], None]:
+        self._is_held = True
+        self._send_to_client(self._lost, "connection reset")
+        return partial(self._send_to_store, self._request, message)
 
     def close(self) -> None:
         """See connection.Connection."""
         if self._open:
             self._open = False
-            self._send_to_store(self._hang_up)
+            if not self._is_held:
+                self._send_to_store(self._hang_up)
 
     def break_off(self, reason: str) -> None:
         """Close the connection because the store has closed its end."""

@@ -18,6 +18,7 @@ from tests.sim.faults import (
     clock,
     commits,
     disk,
+    late,
     leases,
     members,
     merges,
@@ -48,6 +49,7 @@ MODULES: Final = (
     syncs,
     value_leases,
     commits,
+    late,
 )
 """Importing a module registers its faults."""
 

@@ -15,7 +15,7 @@ from nokv.client.results import KV, CasResult
 BUGS: Final = (
     "stale read",  # A get returns the version before the newest one.
     "lost write",  # A write is acknowledged but never carried out.
-    "repeated write",  # An addition is carried out twice.
+    "repeated write",  # An addition or a write of several keys is carried out twice.
     "failed yet done",  # A conflict is reported, but the writes take effect.
     "lost update",  # There is no conflict check.
     "read committed",  # Transactions and snapshots read the newest version instead of their snapshot.
@@ -35,11 +35,6 @@ class Unknown(nokv.CommitUnknownError):
     """A commit whose response was lost. `committed` is the actual outcome of the commit."""
 
     committed: bool | None = None
-
-    async def resolve(self, _db: object = None, *, timeout: float | None = None) -> int | None:  # type: ignore[override]
-        while self.committed is None:
-            await asyncio.sleep(LAG_S)
-        return 1 if self.committed else None
 
 
 class PlantedStore:
@@ -108,6 +103,21 @@ class PlantedStore:
                     return await function(tx, *args)
             except nokv.ConflictError:
                 await self.lag()
+
+    async def resolve(self, error: Unknown) -> int | None:
+        return 1 if error.committed else None
+
+    async def get_many(self, keys: Iterable[bytes]) -> dict[bytes, bytes]:
+        async with self.snapshot() as snapshot:
+            return await snapshot.get_many(keys)
+
+    async def put_many(self, pairs: dict[bytes, bytes | None]) -> None:
+        await self._write(lambda: self.commit(pairs))
+        if self.strikes("repeated write"):
+            self._carry_out_perhaps(lambda: self.commit(pairs))
+
+    async def delete_many(self, keys: Iterable[bytes]) -> None:
+        await self.put_many(dict.fromkeys(keys))
 
     def snapshot(self) -> PlantedTxn:
         return PlantedTxn(self)
@@ -198,7 +208,7 @@ class PlantedStore:
         if conflict and not self.strikes("failed yet done"):
             raise nokv.ConflictError("somebody was faster")
         if not conflict and self._random.random() < LOST_ANSWERS:
-            unknown = Unknown("the answer got lost")
+            unknown = Unknown("the answer got lost", start_ts=start_ts)
             unknown.committed = self._random.random() < 0.5
             if unknown.committed:
                 self.commit(writes)
@@ -282,6 +292,9 @@ class PlantedTxn:
 
     async def put(self, key: bytes, value: bytes) -> None:
         self._writes[key] = value
+
+    async def add(self, key: bytes, n: int) -> None:
+        self._writes[key] = b"%d" % (int(await self.get(key) or b"0") + n)
 
     async def delete(self, key: bytes) -> None:
         self._writes[key] = None

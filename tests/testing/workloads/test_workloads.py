@@ -18,6 +18,7 @@ from nokv.testing.workloads.catalog import WORKLOADS
 from nokv.testing.workloads.counter import Counter
 from nokv.testing.workloads.lists import Lists, decode_list, encode_list
 from nokv.testing.workloads.naming import key_of
+from nokv.testing.workloads.pairs import Pairs
 from nokv.testing.workloads.registers import Registers
 from nokv.testing.workloads.ring import Ring
 from nokv.testing.workloads.scans import Scans
@@ -36,6 +37,7 @@ SMALL: dict[str, Callable[[], Workload]] = {
     "lists": lambda: Lists(5, 15),
     "bank": lambda: Bank(6, 30),
     "counter": lambda: Counter(1),
+    "pairs": lambda: Pairs(2, 2),
     "ring": lambda: Ring(6),
     "scans": lambda: Scans(8),
     "watch": lambda: Watching(6, expires=False),
@@ -46,6 +48,7 @@ MADE_FOR: dict[str, set[str]] = {
     "lists": {"failed yet done", "lost update", "read committed", "half visible"},
     "bank": {"failed yet done", "lost update", "read committed", "half visible"},
     "counter": {"stale read", "lost write", "repeated write", "failed yet done", "lost update"},
+    "pairs": {"lost write", "repeated write", "failed yet done", "half visible"},
     "ring": {"lost update", "read committed", "half visible"},
     "scans": {"lost write", "page lost", "page repeated"},
     "watch": {"failed yet done", "half visible", "change missed", "change repeated"},
@@ -128,9 +131,9 @@ def test_the_same_seed_gives_the_same_history(name: str) -> None:
 # ---- the actor ------------------------------------------------------------------------------------------------------
 
 
-def site_of(history: History) -> Site:
+def site_of(history: History, db: object = None) -> Site:
     ticks = iter(range(10_000))
-    return Site(cast("nokv.AsyncClient", None), Random(1), lambda: next(ticks), history)
+    return Site(cast("nokv.AsyncClient", db), Random(1), lambda: next(ticks), history)
 
 
 async def fails_with(error: BaseException, _asked: Get) -> Get:
@@ -169,29 +172,30 @@ async def test_an_error_is_a_failure_only_if_nothing_was_written(
 @pytest.mark.parametrize("committed", [True, False])
 async def test_a_client_asks_for_an_unknown_outcome_until_it_gets_an_answer(committed: bool) -> None:
     history = History()
-    actor = Actor(site_of(history))
-    error = Stubborn("the answer got lost")
+    store = Stubborn(Random(1))
+    actor = Actor(site_of(history, store))
+    error = Unknown("the answer got lost", start_ts=1)
     error.committed = committed
     assert await actor.perform(Get("k"), lambda asked: fails_with(error, asked)) is None
     assert history.calls()[0].outcome is Outcome.UNKNOWN
     await actor.settle()
-    assert error.asked == 3
+    assert store.asked == 3
     (settled,) = history.calls()
     assert (settled.outcome, settled.told) == (Outcome.OK if committed else Outcome.FAIL, False)
     await actor.settle()
     assert len(history.events) == 3, "a client must not ask again for a known outcome"
 
 
-class Stubborn(Unknown):
-    """An error whose outcome is known only after the third request."""
+class Stubborn(PlantedStore):
+    """A store that tells an outcome only after the third request."""
 
     asked = 0
 
-    async def resolve(self, db: object = None, *, timeout: float | None = None) -> int | None:  # type: ignore[override]
+    async def resolve(self, error: Unknown) -> int | None:
         self.asked += 1
         if self.asked < 3:
             raise nokv.TimeoutError("not now")
-        return await super().resolve(db, timeout=timeout)
+        return await super().resolve(error)
 
 
 async def test_a_cancelled_operation_has_an_unknown_outcome() -> None:

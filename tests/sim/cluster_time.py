@@ -98,10 +98,11 @@ class TimeCheck:
         oracle = core.machine.oracle
         if not oracle.leading:
             return
-        if replica.term > self._term:
-            windows_ms = (replica.term - self._term) * (self._cluster.options.config.manifest.tso_window_ms + 1)
+        term = core._oracle_driver._term  # the oracle of a former leader stops only in the next tick
+        if term > self._term:
+            windows_ms = (term - self._term) * (self._cluster.options.config.manifest.tso_window_ms + 1)
             self._limit_ms = max(self._limit_ms, min(oracle.clock_ms, self._limit_ms + windows_ms))
-            self._term = replica.term
+            self._term = term
         self._behind_ms = majority_ms - oracle.clock_ms
         if (ahead_ms := oracle.clock_ms - self._limit_now_ms()) > 0:
             raise Broken(f"time: the oracle on n{core.store_id} is {ahead_ms:.0f} ms ahead of any time of a majority")

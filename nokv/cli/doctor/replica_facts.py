@@ -178,7 +178,7 @@ def _at_one_timestamp(nodes: _Nodes, route: RegionRoute) -> list[ReplicaFacts]:
     region = route.region
     leader = route.leader_store if route.leader_store in nodes.addresses else region.peers[0].store_id
     try:
-        ts = oracle_ts(nodes.admin, nodes.addresses.values(), timeout_ms=HASH_TIMEOUT_MS)
+        ts = _new_timestamp(nodes)
         leader = _make_final(nodes, leader, region, ts)
     except AdminError as error:
         return [ReplicaFacts(region.id, leader, error=error.reason)]
@@ -190,6 +190,22 @@ def _at_one_timestamp(nodes: _Nodes, route: RegionRoute) -> list[ReplicaFacts]:
         floor = floor or facts.applied
         found.append(facts)
     return found
+
+
+def _new_timestamp(nodes: _Nodes) -> Ts:
+    """A timestamp of the oracle, which pauses while group 0 changes its leader.
+
+    Raises:
+        AdminError: no node has returned one in time.
+    """
+    deadline = time.monotonic() + SETTLE_S
+    while True:
+        try:
+            return oracle_ts(nodes.admin, nodes.addresses.values(), timeout_ms=HASH_TIMEOUT_MS)
+        except AdminError as error:
+            if error.is_final or time.monotonic() >= deadline:
+                raise
+        time.sleep(POLL_S)
 
 
 def _make_final(nodes: _Nodes, leader: StoreId, region: Region, ts: Ts) -> StoreId:

@@ -42,6 +42,27 @@ def test_the_comparison_follows_a_leader_that_has_changed_since_the_regions_were
     assert len({facts.digest for facts in found}) == 1
 
 
+class ElectingNodes(BusyNodes):
+    """Group 0 has no leader during the first requests for a timestamp."""
+
+    refusals = 2 * len(ADDRESSES)
+
+    def request(self, request, reply_type, *, timeout_ms):
+        if request.kind == Kind.TSO and self.refusals:
+            self.refusals -= 1
+            raise AdminError("refused", NotLeader(0, 0, 0))
+        return super().request(request, reply_type, timeout_ms=timeout_ms)
+
+
+def test_the_comparison_waits_while_the_control_plane_changes_its_leader(monkeypatch) -> None:
+    monkeypatch.setattr(replica_facts, "IDLE_TIMEOUT_S", 0)
+    monkeypatch.setattr(replica_facts, "POLL_S", 0)
+
+    found = replica_facts.compare_replicas(ElectingNodes(), ADDRESSES, [RegionRoute(REGION, 2)])
+
+    assert [facts.error for facts in found] == ["", "", ""]
+
+
 LEFT, RIGHT = Region(5, b"", b"m", FIRST_EPOCH, REGION.peers), Region(6, b"m", b"", FIRST_EPOCH, REGION.peers)
 MERGED = Region(5, b"", b"", replace(FIRST_EPOCH, version=FIRST_EPOCH.version + 1), REGION.peers)
 

@@ -338,7 +338,10 @@ def run(kind: str, command: Command) -> bool | None:
     passed = code in (0, NO_TESTS)
     lines = [f"{'ok    ' if passed else 'FAILED'} {kind}: {shlex.join(command)} ({time.monotonic() - began:.0f} s)"]
     if not passed:
-        lines += [*output.splitlines()[-SHOWN_LINES:], f"repeat it with: {shlex.join(command)}"]
+        with tempfile.NamedTemporaryFile("w", prefix="nokv-soak-", suffix=".log", delete=False) as kept:
+            kept.write(output)
+        lines += [*output.splitlines()[-SHOWN_LINES:], f"the whole output is in {kept.name}"]
+        lines.append(f"repeat it with: {shlex.join(command)}")
     print("\n".join(lines), flush=True)
     return passed
 

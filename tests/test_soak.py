@@ -4,6 +4,7 @@ import os
 import signal
 import subprocess
 import sys
+import tempfile
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from itertools import islice, repeat
@@ -38,10 +39,17 @@ def test_kinds_alternate_until_the_time_is_over(monkeypatch: pytest.MonkeyPatch)
     assert [outcome.kind for outcome in outcomes] == ["a", "b", "a", "b", "a"]
 
 
-def test_a_failure_shows_its_output_and_how_to_repeat_it(capsys: pytest.CaptureFixture[str]) -> None:
+@pytest.fixture(autouse=True)
+def own_temporary_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+
+
+def test_a_failure_shows_its_output_and_how_to_repeat_it(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     assert soak.soak([{"bad": failing_once}], minutes=1, seed=1) == 1
     printed = capsys.readouterr().out
     assert "two leaders\n" in printed
+    (whole,) = tmp_path.glob("nokv-soak-*")
+    assert str(whole) in printed and whole.read_text() == "two leaders\n"
     assert "repeat it with: sh -c 'echo two leaders; exit 3'" in printed
     assert printed.splitlines()[-1].startswith("0 passed, 1 failed in ")
 

@@ -65,11 +65,13 @@ class Report(msgspec.Struct, forbid_unknown_fields=True):
 
 
 def doctor(*arguments: str) -> tuple[int, Report]:
-    """The exit code and the output."""
+    """The exit code and the output. A failed test shows the findings of all its runs, except the good ones."""
     command = [sys.executable, "-m", "nokv.cli.node", "doctor", "--json", *arguments]
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=120, cwd="/")
     assert done.stdout, done.stderr
     report = msgspec.json.decode(done.stdout, type=Report)
+    findings = [f"  {line.level} {line.check}: {line.text}" for line in report.findings if line.level != "ok"]
+    print(f"doctor {' '.join(arguments)}: exit code {done.returncode}", *findings, *done.stderr.splitlines(), sep="\n")
     assert report.schema == "nokv.cli.doctor.v1"
     assert (done.returncode == 3) == (report.worst == "fail")
     return done.returncode, report
@@ -233,11 +235,10 @@ def test_a_replica_with_different_data_is_found() -> None:
         cluster.nodes[2].start()
         cluster.wait_ready()
         code, report = doctor("--url", cluster.url, "--replicas")
+        assert "the majority may be wrong" in complaint(report, "replicas").fix[0]
+        assert code == 3
         with busy(cluster):
             assert compared(cluster) == (3, ["fail"])
-    line = complaint(report, "replicas")
-    assert code == 3
-    assert "the majority may be wrong" in line.fix[0]
 
 
 def compared(cluster: LocalCluster) -> tuple[int, list[str]]:

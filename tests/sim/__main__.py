@@ -13,6 +13,7 @@ from nokv.runtime.variant import variant
 from tests.sim.faults import FAULTS, kinds_of
 from tests.sim.impairments.kinds import IMPAIRMENTS, impairments_of
 from tests.sim.mutants import MUTANTS
+from tests.sim.mutants.kinds import store_seed
 from tests.sim.options import SECONDS
 from tests.sim.runner import Job, hunt, many, one
 from tests.sim.scaling import LOADS
@@ -55,9 +56,12 @@ def main() -> int:
     parser.add_argument("--trace", action="store_true", help="show every event of one seed")
     parser.add_argument("--quiet", action="store_true", help="show only failed seeds and the summary")
     parser.add_argument("--mutant", default="", help="plant this bug: " + ", ".join(MUTANTS))
-    parser.add_argument("--mutants", action="store_true", help="search for every planted bug")
+    parser.add_argument(
+        "--mutants", nargs="*", metavar="NAME", choices=MUTANTS, help="search for these planted bugs, or all"
+    )
+    parser.add_argument("--renew", action="store_true", help="with --mutants: replace the seeds that miss their bugs")
     arguments = parser.parse_args()
-    if (arguments.mutant or arguments.mutants) and variant() == "compiled":
+    if (arguments.mutant or arguments.mutants is not None) and variant() == "compiled":
         parser.error("planted bugs need pure Python modules; these are compiled")
     if arguments.load and arguments.format:
         parser.error("--load has a fixed data format; omit --format")
@@ -80,8 +84,8 @@ def main() -> int:
         arguments.format,
         arguments.damage,
     )
-    if arguments.mutants:
-        return find_mutants(arguments.jobs)
+    if arguments.mutants is not None:
+        return find_mutants(arguments.mutants or list(MUTANTS), arguments.jobs, renews=arguments.renew)
     if arguments.trace:
         report = one(seeds[0], job, trace=True)
         print(report.describe())
@@ -103,17 +107,24 @@ def run_many(seeds: range, job: Job, arguments: argparse.Namespace) -> int:
     return EXIT_FAILED if any(report.failure for report in reports) else 0
 
 
-def find_mutants(jobs: int) -> int:
-    """Search for each planted bug, and print the seed that finds it."""
-    missed = []
-    for mutant in MUTANTS.values():
-        began, report = time.monotonic(), hunt(mutant, jobs=jobs)
+def find_mutants(names: list[str], jobs: int, *, renews: bool) -> int:
+    """Search for planted bugs, and print the seed that finds each. A stale seed is a failure unless it is renewed."""
+    missed, stale = [], []
+    for name in names:
+        began, report = time.monotonic(), hunt(MUTANTS[name], jobs=jobs)
         found = f"seed {report.seed}: {report.failure.splitlines()[-1]}" if report else "NOT FOUND"
-        print(f"{mutant.name}: {found[:150]} ({time.monotonic() - began:.0f} s)", flush=True)
+        print(f"{name}: {found[:150]} ({time.monotonic() - began:.0f} s)", flush=True)
         if report is None:
-            missed.append(mutant.name)
-    print(f"{len(MUTANTS) - len(missed)} of {len(MUTANTS)} found")
-    return EXIT_FAILED if missed else 0
+            missed.append(name)
+        elif renews:
+            store_seed(name, report.seed)
+        elif report.seed != MUTANTS[name].seed:
+            stale.append(name)
+
+    print(f"{len(names) - len(missed)} of {len(names)} found")
+    if stale:
+        print(f"their recorded seeds miss some bugs: run ./run sim --mutants {' '.join(stale)} --renew")
+    return EXIT_FAILED if missed or stale else 0
 
 
 def replay(seed: int, job: Job) -> str:

@@ -97,9 +97,9 @@ def _plain_world(seed: int, job: Job, out: Callable[[str], None] | None) -> Worl
     kinds = kinds_of(job.faults)
     if job.dying:
         return DyingWorld(in_format(draw_dying(seed, kinds, job.workload)), out)
-    if job.short:
-        return ShortWorld(in_format(draw_short(seed, kinds, job.workload)), out)
     always = frozenset(job.faults.split(",")) & frozenset(kinds)
+    if job.short:
+        return ShortWorld(in_format(draw_short(seed, kinds, job.workload, always)), out)
     if job.damage:
         return DamageWorld(draw_damage(seed, kinds, always, job.workload, job.seconds), out)
     if job.recover:

@@ -21,7 +21,7 @@ PAUSES_MAX: Final = 50
 REPLICATED_SHARE: Final = 0.1
 """Probability that the cluster has three nodes."""
 LOCAL_FAULTS: Final = (
-    *("split", "merge", "move-worker", "jump", "disk-stall"),
+    *("split", "merge", "move-worker", "jump", "step", "disk-stall"),
     *("client-loss", "client-cut", "kill-client", "kill-child", "pause-child"),
     *("kill-in-commit", "pause-in-commit", "cut-in-commit"),
     *LATE_FAULTS,
@@ -36,6 +36,7 @@ REPLICATED_FAULTS: Final = (
     "cut-in-commit",
     "late-requests",
     "late-relays",
+    "step",
 )
 """The faults for one node and for three nodes. Each of them has an effect within a short run."""
 RATE: Final = 5.0
@@ -45,8 +46,9 @@ SLOWDOWN: Final = 20
 """Probability that the clients and faults of a run with one node are slower, and the factor."""
 
 
-def draw_short(seed: int, kinds: tuple[str, ...], workload: str) -> Options:
-    """The options of a short run, with up to two of the faults `kinds`. The default workloads are the strict ones."""
+def draw_short(seed: int, kinds: tuple[str, ...], workload: str, always: frozenset[str] = frozenset()) -> Options:
+    """The options of a short run, with the faults `always` and up to two of `kinds`. The default workloads are the
+    strict ones."""
     rng = Random(f"short {seed}")
     options = draw(seed, kinds=(), workload=workload or ",".join(STRICT))
     stores = 3 if rng.random() < REPLICATED_SHARE else 1
@@ -64,7 +66,9 @@ def draw_short(seed: int, kinds: tuple[str, ...], workload: str) -> Options:
         turn_us=tuple(int(log_uniform(rng, 50, 500)) for _ in range(stores)),
         sync_us=tuple(int(log_uniform(rng, 100, 3 * MS)) for _ in range(stores)),
         drift_ppm=options.drift_ppm[:stores],
-        rates=dict.fromkeys(rng.sample(faults, min(len(faults), rng.randint(0, 2))), RATE / slowdown),
+        rates=dict.fromkeys(
+            [*rng.sample(faults, min(len(faults), rng.randint(0, 2))), *sorted(always)], RATE / slowdown
+        ),
         config=NodeConfig(storage=options.config.storage),
         patient=0,
         call_us=0,

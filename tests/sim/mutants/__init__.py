@@ -4,11 +4,11 @@ it. A checker that has never failed proves nothing.
 - A bug is planted by patching the product inside a `with` block, so its code contains no trace of the bug. A
   patch whose target no longer exists raises an error.
 - Compiled modules ignore patches, so bugs are planted only in pure Python.
-- Each bug has a seed that finds it, which runs first. If the code has changed since and the seed no longer
-  finds the bug, up to SEEDS_MAX other seeds follow.
+- seeds.json has a seed that finds each bug. A test fails if the code has changed so that the seed misses the bug.
+  `./run sim --mutants NAMES --renew` then tries up to SEEDS_MAX other seeds, and stores the first that finds it.
 
 To add a bug, write a function with the decorator `mutant` in a module of this package, which returns the patches. A new
-module must be listed in MODULES.
+module must be listed in MODULES. Then renew the bug's seed.
 """
 
 from collections.abc import Iterator

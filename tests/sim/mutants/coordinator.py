@@ -19,7 +19,7 @@ from tests.sim.mutants.kinds import Patches, mutant
 short_mutant = partial(mutant, short=True)
 
 
-@short_mutant(faults="client-loss", workload="strict-lists", seed=15, anomaly="G1a")
+@short_mutant(faults="client-loss", workload="strict-lists", anomaly="G1a")
 def coordinator_skips_the_rollback_of_the_primary() -> Patches:
     """A coordinator takes a conflict for final, although an earlier run of the same commit may have caused it."""
     send = Coordination._send
@@ -34,7 +34,7 @@ def coordinator_skips_the_rollback_of_the_primary() -> Patches:
     return [patch.object(Coordination, "_send", patched)]
 
 
-@short_mutant(faults="", workload="lists", seed=30, anomaly="G1a")
+@short_mutant(faults="", workload="lists", anomaly="G1a")
 def coordinator_refuses_an_open_decision() -> Patches:
     """A coordinator gives up at a tick, and reports a failure while its request to decide may still take effect."""
     check_time = Coordination.check_time
@@ -48,7 +48,7 @@ def coordinator_refuses_an_open_decision() -> Patches:
     return [patch.object(Coordination, "check_time", patched)]
 
 
-@short_mutant(faults="", workload="strict-lists", seed=0)
+@short_mutant(faults="", workload="strict-lists")
 def coordinator_takes_no_timestamp() -> Patches:
     """A coordinated commit in two phases lies just above its snapshot."""
     set_timestamp = Coordination._set_timestamp
@@ -59,7 +59,7 @@ def coordinator_takes_no_timestamp() -> Patches:
     return [patch.object(Coordination, "_set_timestamp", patched)]
 
 
-@short_mutant(faults="", workload="strict-lists", seed=18)
+@short_mutant(faults="", workload="strict-lists")
 def coordinator_ignores_a_lock() -> Patches:
     """A coordinator takes a prewrite or refresh that has met a lock for a success."""
     answered = CommitMachine.answered
@@ -73,13 +73,13 @@ def coordinator_ignores_a_lock() -> Patches:
     return [patch.object(Coordination, "_take", take)]
 
 
-@short_mutant(faults="", workload="strict-lists", seed=0)
+@short_mutant(faults="", workload="strict-lists")
 def coordinator_refreshes_no_reads() -> Patches:
     """A coordinator commits a serializable transaction without confirming its reads."""
     return [patch.object(worker, "decode_coordinated", lambda body: replace(decode_coordinated(body), reads=()))]
 
 
-@mutant(faults="", workload="table", seed=0, seconds=4)
+@mutant(faults="", workload="table", seconds=4)
 def prewrite_ignores_its_conditions() -> Patches:
     """A prewrite locks the key of an insert although the key has a value."""
     return [patch.object(evaluate, "checked_prewrite", prewrite)]

@@ -18,7 +18,7 @@ from tests.sim.environment.disk import DiskPace
 from tests.sim.mutants.kinds import Patches, mutant
 
 
-@mutant(faults="disk-stall,power-off,power-off-all", workload="registers", seed=1, seconds=8)
+@mutant(faults="disk-stall,power-off,power-off-all", workload="registers", seconds=8)
 def acknowledgement_before_sync() -> Patches:
     """Data counts as durable when it is flushed, before the sync."""
     flush = Loop._flush
@@ -42,7 +42,7 @@ def vote_not_persisted() -> Patches:
     return [patch.object(RaftLog, "set_hard_state", patched)]
 
 
-@mutant(faults="disk-stall,heir-stalled,power-off,power-off-all", workload="registers", seed=5)
+@mutant(faults="disk-stall,heir-stalled,power-off,power-off-all", workload="registers")
 def votes_asked_for_too_early() -> Patches:
     """A candidate requests votes before its term is durable. After a power failure, the candidate may lead the same
     term again."""
@@ -83,7 +83,7 @@ def _apply_key(key: bytes) -> bytes:
     return next((key for region in range(64) if keys.apply_state_key(region) == key), b"")  # type: ignore[arg-type]
 
 
-@mutant(faults="kill-node,kill-child", workload="registers", seed=2, seconds=8)
+@mutant(faults="kill-node,kill-child", workload="registers", seconds=8)
 def written_counts_as_durable() -> Patches:
     """Logs are truncated when a checkpoint is written, but before it is synced."""
     go_on = ReplicaHost.checkpoint_written
@@ -108,7 +108,7 @@ def changes_during_a_sync_count_as_durable() -> Patches:
     return [patch.object(Checkpoint, "when_durable", patched)]
 
 
-@mutant(faults="process", workload="registers", seed=41, seconds=9)
+@mutant(faults="process", workload="registers", seconds=9)
 def segment_dropped_too_early() -> Patches:
     """A log segment is removed although some of its entries are still needed."""
 
@@ -122,7 +122,7 @@ def _always(self: LogReclaimer, _segment: int) -> bool:
     return True
 
 
-@mutant(faults="process", workload="registers", seed=17)
+@mutant(faults="process", workload="registers")
 def log_compacted_above_the_checkpoint() -> Patches:
     """The log is truncated up to the applied index, although a crash undoes the most recently applied entries."""
 

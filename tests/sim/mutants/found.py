@@ -15,7 +15,7 @@ from nokv.workers.replica.timestamp_floor import CHECK_VALID_MS, FutureTimestamp
 from tests.sim.mutants.kinds import Patches, mutant
 
 
-@mutant(faults="", workload="registers", seed=5)
+@mutant(faults="", workload="registers")
 def heartbeat_into_a_checkpoint() -> Patches:
     """The manifest writes a worker's first report into an engine during a checkpoint of the engine, and ends with an
     error."""
@@ -27,7 +27,7 @@ def heartbeat_into_a_checkpoint() -> Patches:
     return [patch.object(Processes, "heartbeat", patched)]
 
 
-@mutant(faults="", workload="registers", seed=18, seconds=8)
+@mutant(faults="", workload="registers", seconds=8)
 def compaction_never_ends() -> Patches:
     """The log entry that truncates logs counts as pending for ever, so small writes are never proposed again."""
     complete = Pipeline.complete
@@ -38,7 +38,7 @@ def compaction_never_ends() -> Patches:
     return [patch.object(Pipeline, "complete", patched)]
 
 
-@mutant(faults="jump,transfer-leader,process", workload="bank", seed=6, seconds=12)
+@mutant(faults="jump,transfer-leader,process", workload="bank", seconds=12)
 def old_answer_of_the_oracle() -> Patches:
     """The oracle refuses later timestamps because of a timestamp that it issued before its clock jumped."""
 
@@ -48,7 +48,7 @@ def old_answer_of_the_oracle() -> Patches:
     return [patch.object(FutureTimestampCheck, "is_refuted", patched)]
 
 
-@mutant(faults="change-members,net", workload="bank", seed=56, seconds=9)
+@mutant(faults="change-members,net", workload="bank", seconds=9)
 def delivery_of_a_snapshot_not_reported() -> Patches:
     """A leader never sends anything to a follower again if the follower's next entry is removed from the log while the
     follower receives a snapshot. A run writes too little to exceed the log that is kept for such a follower, so none is
@@ -62,7 +62,7 @@ def delivery_of_a_snapshot_not_reported() -> Patches:
     return [patch.object(RawNode, "report_snapshot", patched), patch.object(log_retention, "CATCH_UP_FACTOR", 0)]
 
 
-@mutant(faults="", workload="scans", seed=0, seconds=8)
+@mutant(faults="", workload="scans", seconds=8)
 def scan_repeats_locked_key() -> Patches:
     """A scan reports the work of the range index by yielding a key again, so a page may end before a key that it
     contains. A run of committed locks starts that work."""

@@ -1,7 +1,9 @@
 """The registry of all planted bugs."""
 
+import json
 import re
 from collections.abc import Callable, Sequence
+from pathlib import Path
 from typing import Any, Final
 from unittest.mock import patch
 
@@ -23,8 +25,8 @@ CYCLE: Final = r"G(0|1c|-single|2|2-item)(-realtime)?:"
 
 class Mutant(Struct, frozen=True):
     """A planted bug. The fields that a job also has determine the runs that find the bug
-    (see runner.Job). `seed` is a seed that has found the bug. `anomaly` is a regular expression: only a failure that
-    begins with a match has found the bug."""
+    (see runner.Job). `seed` finds the bug, and comes from SEEDS_FILE. `anomaly` is a regular expression: only a failure
+    that begins with a match has found the bug."""
 
     name: str
     plant: Callable[[], Patches]
@@ -44,13 +46,20 @@ class Mutant(Struct, frozen=True):
 
 
 MUTANTS: Final[dict[str, Mutant]] = {}
+SEEDS_FILE: Final = Path(__file__).with_name("seeds.json")
+_SEEDS: Final[dict[str, int]] = json.loads(SEEDS_FILE.read_text())
+
+
+def store_seed(name: str, seed: int) -> None:
+    """Record the seed that finds a planted bug, and forget the seeds of bugs that no longer exist."""
+    seeds = json.loads(SEEDS_FILE.read_text()) | {name: seed}
+    SEEDS_FILE.write_text(json.dumps({one: seeds.get(one, 0) for one in sorted(MUTANTS)}, indent=2) + "\n")
 
 
 def mutant(
     *,
     faults: str = "all",
     workload: str = "",
-    seed: int = 0,
     impaired: str = "",
     seconds: int = SECONDS,
     anomaly: str = "",
@@ -63,6 +72,7 @@ def mutant(
     def register(plant: Callable[[], Patches]) -> Callable[[], Patches]:
         name = plant.__name__.replace("_", "-")
         assert name not in MUTANTS, f"there are two planted bugs named {name}"
+        seed = _SEEDS.get(name, 0)
         MUTANTS[name] = Mutant(name, plant, faults, workload, seed, impaired, seconds, anomaly, recover, short, damage)
         return plant
 

@@ -15,7 +15,7 @@ from nokv.workers.region_changes import replica_removal
 from tests.sim.mutants.kinds import Patches, mutant
 
 
-@mutant(faults="joint-cut,change-members", workload="registers", seed=2)
+@mutant(faults="joint-cut,change-members", workload="registers")
 def old_majority_not_asked() -> Patches:
     """In a joint configuration only the new voters decide, although the old voters may elect another leader."""
 
@@ -32,7 +32,7 @@ def old_majority_not_asked() -> Patches:
     ]
 
 
-@mutant(faults="change-members", workload="registers", seed=2)
+@mutant(faults="change-members", workload="registers")
 def members_change_without_a_new_epoch() -> Patches:
     """The members of a region change without a new conf_ver, so it is unknown which of two descriptions of the region
     is newer."""
@@ -43,7 +43,7 @@ def members_change_without_a_new_epoch() -> Patches:
     return [patch.object(membership, "_with", patched)]
 
 
-@mutant(faults="change-members", workload="registers", seed=60, seconds=5)
+@mutant(faults="change-members", workload="registers", seconds=5)
 def tombstone_without_an_epoch() -> Patches:
     """The tombstone of a removed replica has no epoch, so it does not show which descriptions of the
     region are newer."""
@@ -54,7 +54,7 @@ def tombstone_without_an_epoch() -> Patches:
     return [patch.object(replica_removal, "tombstone_of", patched)]
 
 
-@mutant(faults="change-members", workload="registers", seed=2, seconds=5)
+@mutant(faults="change-members", workload="registers", seconds=5)
 def removal_never_heard_of() -> Patches:
     """A removed replica ignores the notice of its removal and is not deleted."""
     return [patch.object(replica_removal.ReplicaRemovals, "receive", lambda *_given: True)]

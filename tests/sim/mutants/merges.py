@@ -36,7 +36,7 @@ def _serving(offer: Callable[..., Any]) -> Callable[..., Any]:
     return offered
 
 
-@mutant(faults=CHANGES, workload="bank", seed=1)
+@mutant(faults=CHANGES, workload="bank")
 def merge_without_freezing() -> Patches:
     """The source of a merge continues to serve until the target has its keys."""
     return [
@@ -47,7 +47,7 @@ def merge_without_freezing() -> Patches:
     ]
 
 
-@mutant(faults="merge,merge-cut,kill-child,kill-node", workload="bank", seed=7)
+@mutant(faults="merge,merge-cut,kill-child,kill-node", workload="bank")
 def merging_forgotten_at_restart() -> Patches:
     """A replica that was frozen serves again after a restart."""
 
@@ -60,7 +60,7 @@ def merging_forgotten_at_restart() -> Patches:
     return [patch.object(region_host, "stored_region", patched)]
 
 
-@mutant(faults=CHANGES + ",net,process", workload="bank", seed=8, seconds=8)
+@mutant(faults=CHANGES + ",net,process", workload="bank", seconds=8)
 def target_does_not_wait_for_the_source() -> Patches:
     """A store commits a merge although its replica of the source region lacks entries."""
 
@@ -80,13 +80,13 @@ def target_does_not_wait_for_the_source() -> Patches:
     ]
 
 
-@mutant(faults=CHANGES, workload="bank", seed=1, seconds=5)
+@mutant(faults=CHANGES, workload="bank", seconds=5)
 def rollback_without_proof() -> Patches:
     """The leader of the source region rolls a merge back while the target region may still commit it."""
     return [patch.object(merges, "never_commits", lambda merging, target: True)]
 
 
-@mutant(faults=CHANGES + ",process", workload="bank", seed=12)
+@mutant(faults=CHANGES + ",process", workload="bank")
 def source_log_dropped_before_the_checkpoint() -> Patches:
     """The log of a merged region is deleted at once. A crash restores the data of the region, which needs the log."""
     end_replica = merges.Merges.end_replica

@@ -20,7 +20,7 @@ from tests.sim.mutants.kinds import Patches, mutant
 MOVES = "move-worker,move-kill,other-workers,transfer-leader"
 
 
-@mutant(faults=MOVES + ",net,process", workload="registers", seed=123, seconds=8)
+@mutant(faults=MOVES + ",net,process", workload="registers", seconds=8)
 def promises_left_behind() -> Patches:
     """The copy of a moved replica has the log, but not the term and the vote."""
     write = IncomingCopy.write
@@ -34,7 +34,7 @@ def promises_left_behind() -> Patches:
     return [patch.object(IncomingCopy, "write", patched)]
 
 
-@mutant(faults="move-power,move-worker", workload="bank", seed=8, seconds=8)
+@mutant(faults="move-power,move-worker", workload="bank", seconds=8)
 def decided_before_the_copy_is_durable() -> Patches:
     """The target worker reports that the copy of a replica is complete while log and records of the copy are still in
     memory."""
@@ -60,7 +60,7 @@ def the_source_goes_on() -> Patches:
     return [patch.object(ReplicaHost, "stop", patched)]
 
 
-@mutant(faults="move-worker,split", workload="bank", seed=5, seconds=8)
+@mutant(faults="move-worker,split", workload="bank", seconds=8)
 def copied_without_its_newest_entries() -> Patches:
     """The copy of a moved replica lacks the newest entries of the log."""
     return [patch.object(OutgoingCopy, "_last_sendable", property(lambda copy: copy.replica.checkpointed))]

@@ -13,7 +13,7 @@ from nokv.proto.ids import Ts
 from tests.sim.mutants.kinds import Patches, mutant
 
 
-@mutant(seed=0)
+@mutant()
 def live_lock_counts_as_rollback() -> Patches:
     """After a lost answer and a hand-back, the client takes the lock on its primary for a rollback."""
 
@@ -27,7 +27,7 @@ def live_lock_counts_as_rollback() -> Patches:
     ]
 
 
-@mutant(seed=0)
+@mutant()
 def collected_start_counts_as_rollback() -> Patches:
     """A blind write takes a new start timestamp after a lost answer, because the old one is too old."""
     try_alone = GeneralProtocol._try_alone

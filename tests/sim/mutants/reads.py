@@ -25,13 +25,13 @@ def _reads_are_queued() -> Any:
     return patch.object(RegionHost, "read_at_once", lambda *_given: None)
 
 
-@mutant(faults="transfer-cut,kill-client", workload="hot", seed=0, seconds=8)
+@mutant(faults="transfer-cut,kill-client", workload="hot", seconds=8)
 def lease_kept_on_transfer() -> Patches:
     """A leader continues to use its lease after it has asked another replica to start an election."""
     return [patch.object(Lease, "void", lambda self, term: None)]
 
 
-@mutant(faults="leader-cut,jump,kill-client", workload="hot", seed=4)
+@mutant(faults="leader-cut,jump,kill-client", workload="hot")
 def lease_by_wall_clock() -> Patches:
     """The end of a lease is measured with the wall clock, which may be set."""
     run_pass, serve = LoopProcess.run_pass, Replica.serve_reads
@@ -59,26 +59,26 @@ def lease_by_wall_clock() -> Patches:
     ]
 
 
-@mutant(faults="leader-cut", workload="hot", seed=4)
+@mutant(faults="leader-cut", workload="hot")
 def read_index_skipped() -> Patches:
     """Every replica that considers itself leader answers reads without asking the other voters."""
     return [patch.object(Lease, "valid", lambda self, term, now_ms: True)]
 
 
-@mutant(faults="stall-cut,transfer-leader", workload="hot", seed=10)
+@mutant(faults="stall-cut,transfer-leader", workload="hot")
 def lease_by_own_settings() -> Patches:
     """A leader assumes that the election timeouts of other replicas are as long as its own timeout."""
     return [patch("nokv.workers.replica.replica.lease_ms", lambda raft: election_timeout_ms(raft) - raft.tick_ms)]
 
 
-@mutant(faults="stall-cut", workload="hot", seed=18)
+@mutant(faults="stall-cut", workload="hot")
 def lease_not_looked_at_again() -> Patches:
     """A leader reads the clock only once. If the leader's process is suspended afterwards, it answers reads after its
     lease has ended."""
     return [patch.object(ReadQueue, "lease_held", lambda *_given: True), _reads_are_queued()]
 
 
-@mutant(faults="heir-stalled", workload="hot", seed=3, seconds=8)
+@mutant(faults="heir-stalled", workload="hot", seconds=8)
 def reads_before_the_first_own_entry() -> Patches:
     """A new leader answers reads although it has not applied all entries that earlier leaders have acknowledged."""
     return [
@@ -87,7 +87,7 @@ def reads_before_the_first_own_entry() -> Patches:
     ]
 
 
-@mutant(faults="split,transfer-leader", workload="table", seed=7, seconds=8, anomaly="wrong selection")
+@mutant(faults="split,transfer-leader", workload="table", seconds=8, anomaly="wrong selection")
 def lookup_accepts_newer_values() -> Patches:
     """A lookup without a timestamp combines its index entries with records that have changed since."""
     ask = Lookups._ask_workers
@@ -105,7 +105,7 @@ def lookup_accepts_newer_values() -> Patches:
 LONG_AGO_MS: Final = 1 << 60
 
 
-@mutant(faults="promise-forgotten", workload="hot", seed=4)
+@mutant(faults="promise-forgotten", workload="hot")
 def votes_right_after_a_restart() -> Patches:
     """A restarted voter takes part in elections at once, although it may have granted its leader a lease."""
     step = Replica.step
@@ -116,7 +116,7 @@ def votes_right_after_a_restart() -> Patches:
     return [patch.object(Replica, "step", patched)]
 
 
-@mutant(faults="", workload="hot", anomaly="not linearizable", seed=1, seconds=5)
+@mutant(faults="", workload="hot", anomaly="not linearizable", seconds=5)
 def followers_answer_unproven() -> Patches:
     """A follower answers reads without asking the leader for the index that it must have applied."""
     add = ReadQueue.add
@@ -153,7 +153,7 @@ def _late_read_indexes() -> Patches:
     return [patch.multiple(Replica, step=late_step, tick=late_tick, apply=late_apply)]
 
 
-@mutant(faults="isolate,partial,slow-link", workload="stale", seed=1, seconds=4)
+@mutant(faults="isolate,partial,slow-link", workload="stale", seconds=4)
 def stale_reads_of_any_age() -> Patches:
     """A follower that has once caught up answers reads with `max_staleness`, however long ago that was."""
     confirm = Freshness.confirm

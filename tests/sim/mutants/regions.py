@@ -28,7 +28,7 @@ def split_keeps_the_version() -> Patches:
     return [patch("nokv.workers.state.state_machine.split", patched)]
 
 
-@mutant(faults="change-members,disk-stall,isolate", workload="bank", seed=6, seconds=10)
+@mutant(faults="change-members,disk-stall,isolate", workload="bank", seconds=10)
 def snapshot_without_locks() -> Patches:
     """A snapshot does not contain the locks of pending transactions."""
     read = vars(sender)["read_chunk"]
@@ -40,7 +40,7 @@ def snapshot_without_locks() -> Patches:
     return [patch.object(sender, "read_chunk", patched)]
 
 
-@mutant(faults="split,merge,slow-link", workload="order", seed=5, seconds=4)
+@mutant(faults="split,merge,slow-link", workload="order", seconds=4)
 def epoch_not_checked_at_apply() -> Patches:
     """An entry that was proposed before a split or merge is applied although the region now has
     another range of keys. Leaders propose at once, as with `raft.proposal_eager_bytes` 1. Otherwise small writes wait

@@ -7,7 +7,7 @@ from nokv.raft.peers import quorum
 from tests.sim.mutants.kinds import Patches, mutant
 
 
-@mutant(faults="net,process", workload="registers", seed=7)
+@mutant(faults="net,process", workload="registers")
 def commit_without_majority() -> Patches:
     """An entry counts as committed although only the leader has it."""
 

@@ -17,7 +17,7 @@ from tests.sim.mutants.kinds import Patches, mutant
 short_mutant = partial(mutant, faults="", short=True)
 
 
-@short_mutant(workload="bank", seed=4, anomaly="wrong total")
+@short_mutant(workload="bank", anomaly="wrong total")
 def secondaries_committed_after_a_refusal() -> Patches:
     """A leader has the secondaries committed although it has refused the deciding request."""
     complete, apply, waiters = Pipeline.complete, RegionStateMachine.apply, list[Any]()
@@ -36,7 +36,7 @@ def secondaries_committed_after_a_refusal() -> Patches:
     return [patch.object(Pipeline, "complete", completed), patch.object(RegionStateMachine, "apply", applied)]
 
 
-@short_mutant(workload="bank", seed=0, anomaly="wrong total")
+@short_mutant(workload="bank", anomaly="wrong total")
 def secondaries_committed_below_the_primary() -> Patches:
     """The secondaries are committed just above the start timestamp, so that snapshots show a part of a transaction."""
     receive = Secondaries.receive
@@ -47,7 +47,7 @@ def secondaries_committed_below_the_primary() -> Patches:
     return [patch.object(Secondaries, "receive", patched)]
 
 
-@short_mutant(workload="bank", seed=0, anomaly="wrong total")
+@short_mutant(workload="bank", anomaly="wrong total")
 def reads_skip_decided_locks() -> Patches:
     """While the commit of a secondary waits for a log entry, reads return the value from before the transaction."""
     after = RegionStateMachine._after

@@ -31,7 +31,7 @@ REPEATED: Final = "duplicate element|internal|G1a"
 """Matches the anomalies of a transaction that has taken effect twice, or once although it has failed."""
 
 
-@mutant(faults="", workload="serial-ranges", anomaly=CYCLE, seed=1, seconds=4)
+@mutant(faults="", workload="serial-ranges", anomaly=CYCLE, seconds=4)
 def phantom_at_a_region_boundary() -> Patches:
     """The refresh of a range ends at the boundary of its first region."""
     confirm = RefreshProgress.confirm
@@ -43,7 +43,7 @@ def phantom_at_a_region_boundary() -> Patches:
     return [patch.object(RefreshProgress, "confirm", patched)]
 
 
-@mutant(faults="", workload="serial-lists", anomaly=CYCLE, seed=1, seconds=4)
+@mutant(faults="", workload="serial-lists", anomaly=CYCLE, seconds=4)
 def refresh_before_the_commit_timestamp() -> Patches:
     """A commit in two phases refreshes its reads at a timestamp from before its prewrites."""
     decide, refreshes = LockingCommit._decide, RefreshProgress.requests
@@ -63,7 +63,7 @@ def refresh_before_the_commit_timestamp() -> Patches:
     ]
 
 
-@mutant(faults="", workload="serial-ranges", anomaly=CYCLE, seed=1, seconds=3)
+@mutant(faults="", workload="serial-ranges", anomaly=CYCLE, seconds=3)
 def expiry_is_no_change() -> Patches:
     """A refresh accepts a value that has expired since the transaction has read it."""
     change = refresh._Check._change
@@ -75,13 +75,13 @@ def expiry_is_no_change() -> Patches:
     return [patch.object(refresh._Check, "_change", patched)]
 
 
-@mutant(faults="", workload="serial-lists", anomaly=CYCLE, seed=25, seconds=4)
+@mutant(faults="", workload="serial-lists", anomaly=CYCLE, seconds=4)
 def refresh_ignores_locks() -> Patches:
     """A refresh passes the lock of a transaction that may commit below it."""
     return [patch.object(refresh, "blocks", lambda *_given: False)]
 
 
-@mutant(faults="", workload="races", anomaly=CYCLE, seed=146, seconds=3)
+@mutant(faults="", workload="races", anomaly=CYCLE, seconds=3)
 def refresh_is_not_a_read() -> Patches:
     """A leader does not remember the timestamp of a refresh, so a later write may commit below it."""
     offer = Replica.offer_read
@@ -95,13 +95,13 @@ def refresh_is_not_a_read() -> Patches:
     return [patch.object(Replica, "offer_read", patched), *unstamped()]
 
 
-@mutant(faults="", workload="races", anomaly=CYCLE, seed=146, seconds=4)
+@mutant(faults="", workload="races", anomaly=CYCLE, seconds=4)
 def write_below_a_refreshing_commit() -> Patches:
     """An update raises a one-phase commit to a later step, and a key that it has read is then written below it."""
     return [patch.object(proposals, "_refreshes", lambda _write: False), *unstamped()]
 
 
-@mutant(faults="", workload="serial-lists", anomaly=CYCLE, seed=58, seconds=4)
+@mutant(faults="", workload="serial-lists", anomaly=CYCLE, seconds=4)
 def absent_key_is_not_remembered() -> Patches:
     """A read that finds no value does not add its key to the read set."""
     read = TxnView.read
@@ -116,7 +116,7 @@ def absent_key_is_not_remembered() -> Patches:
     return [patch.object(TxnView, "read", patched)]
 
 
-@mutant(faults="", workload="serial-ranges", anomaly=CYCLE, seed=4, seconds=3)
+@mutant(faults="", workload="serial-ranges", anomaly=CYCLE, seconds=3)
 def stopped_scan_forgets_its_last_key() -> Patches:
     """The range of a scan that has stopped early ends before the last key that it has returned."""
     read = ScannedRange.read
@@ -131,7 +131,7 @@ def stopped_scan_forgets_its_last_key() -> Patches:
     return [patch.object(ScannedRange, "read", patched)]
 
 
-@mutant(faults="transfer-cut,leader-cut,kill-child", workload="serial-lists", anomaly=REPEATED, seed=2, seconds=6)
+@mutant(faults="transfer-cut,leader-cut,kill-child", workload="serial-lists", anomaly=REPEATED, seconds=6)
 def update_is_applied_twice() -> Patches:
     """A repeated one-phase commit of updates does not find the outcome of its first attempt."""
 
@@ -143,7 +143,7 @@ def update_is_applied_twice() -> Patches:
     return [patch.object(one_phase, "read_key_state", patched)]
 
 
-@mutant(faults="", workload="serial-lists", anomaly="bound passed", seed=146, seconds=3)
+@mutant(faults="", workload="serial-lists", anomaly="bound passed", seconds=3)
 def locked_update_ignores_its_bounds() -> Patches:
     """The prewrite of an addition does not check its bounds."""
 
@@ -153,20 +153,20 @@ def locked_update_ignores_its_bounds() -> Patches:
     return [patch.object(prewrite_updates, "decode_steps", patched)]
 
 
-@mutant(faults="", workload="serial-lists", anomaly="commit after an outdated read", seed=20, seconds=3)
+@mutant(faults="", workload="serial-lists", anomaly="commit after an outdated read", seconds=3)
 def read_misses_an_expiry() -> Patches:
     """A read adds its keys to the read set, but not that their values expire."""
     add_key = ReadSet.add_key
     return [patch.object(ReadSet, "add_key", lambda self, key, _expire_ms: add_key(self, key, 0))]
 
 
-@mutant(faults="", workload="serial-lists", anomaly="BoundsError after an outdated read", seed=1, seconds=3)
+@mutant(faults="", workload="serial-lists", anomaly="BoundsError after an outdated read", seconds=3)
 def bounds_before_the_refresh() -> Patches:
     """A commit in two phases reports a failed update without a refresh of its reads."""
     return [patch("nokv.commits.machine.is_failed_update", lambda _detail: False)]
 
 
-@mutant(faults="", workload="serial-lists", anomaly="commit after an outdated read", seed=18, seconds=3)
+@mutant(faults="", workload="serial-lists", anomaly="commit after an outdated read", seconds=3)
 def refresh_ends_at_its_limit() -> Patches:
     """A one-phase commit accepts the reads that it has not checked because of the limit of a log entry."""
     refresh_in_entry = one_phase.refresh_in_entry

@@ -25,13 +25,13 @@ def group_zero_remembers_what_a_snapshot_has_replaced() -> Patches:
     return [patch.object(ControlMachine, "restored", patched)]
 
 
-@mutant(faults="", recover=True, seed=0, anomaly=r"(?s).*Broken: (the stores .* have empty disks|the oracle gave)")
+@mutant(faults="", recover=True, anomaly=r"(?s).*Broken: (the stores .* have empty disks|the oracle gave)")
 def empty_majority_serves() -> Patches:
     """Founders do not wait for each other, so a majority with empty disks forms a second cluster."""
     return [patch.object(Founding, "awaited", lambda _self, _own, _founders: ())]
 
 
-@mutant(faults="", recover=True, seed=5, anomaly=r"(?s).*which has another history")
+@mutant(faults="", recover=True, anomaly=r"(?s).*which has another history")
 def recovery_mixes_histories() -> Patches:
     """A recovery uses the replicas of a store that was founded again on an empty disk."""
     return [patch("nokv.recovery.plan.history_fault", lambda _surveys: "")]

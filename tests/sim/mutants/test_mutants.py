@@ -1,5 +1,4 @@
-"""The simulator finds each planted bug within SEEDS_MAX seeds, usually with the first one. A checker that has never
-failed proves nothing."""
+"""The simulator finds each planted bug with its recorded seed. A checker that has never failed proves nothing."""
 
 from contextlib import ExitStack
 
@@ -7,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from tests.sim.mutants import MUTANTS, Mutant
-from tests.sim.runner import hunt, job_of, one
+from tests.sim.runner import job_of, one
 
 BROKEN_PATCH = ("TypeError", "AttributeError", "NameError", "ValueError")
 """Errors of a patch that no longer fits the code. A run with such an error has not found the planted bug."""
@@ -24,6 +23,9 @@ EVERY_COMMIT = {
     "identity-used-twice",
     "refresh-is-not-a-read",
     "watch-with-a-gap-after-a-split",
+    "live-lock-counts-as-rollback",
+    "collected-start-counts-as-rollback",
+    "correction-of-the-last-tick",
 }
 """Bugs that different checkers find quickly. `./run soak` searches for all bugs."""
 
@@ -52,8 +54,10 @@ def test_a_planted_bug_patches_code_that_exists(name: str) -> None:
     ],
 )
 def test_a_planted_bug_is_found(mutant: Mutant) -> None:
-    report = hunt(mutant, jobs=1)
-    assert report is not None, f"{mutant.name} was not found"
+    report = one(mutant.seed, job_of(mutant))
+    assert mutant.is_found_by(report.failure), (
+        f"seed {mutant.seed} misses the bug: run ./run sim --mutants {mutant.name} --renew\n{report.failure}"
+    )
     verdict = report.failure.splitlines()[-1]
     assert not verdict.startswith(BROKEN_PATCH), f"{mutant.name} no longer fits the code: {report.failure}"
     print(f"{mutant.name}: seed {report.seed}: {verdict}")

@@ -34,7 +34,7 @@ from nokv.workers.timestamps.write_timestamps import WriteTimestamps
 from tests.sim.mutants.kinds import Patches, mutant
 
 
-@mutant(faults="process,net", workload="bank", seed=0, seconds=8)
+@mutant(faults="process,net", workload="bank", seconds=8)
 def rollback_over_a_commit() -> Patches:
     """A rollback also removes the data of a committed transaction."""
     undo = rollback.rollback
@@ -65,7 +65,7 @@ def _forget(engine: Engine, key: bytes, start_ts: Ts) -> None:
         engine.delete(ColumnFamily.WRITE, encoded + keys.encode_ts(outcome))
 
 
-@mutant(faults="net", workload="bank", seed=2, seconds=5)
+@mutant(faults="net", workload="bank", seconds=5)
 def commit_below_an_answered_read() -> Patches:
     """A one-phase write may commit below the timestamp of a snapshot that a client has already read."""
     return [
@@ -74,7 +74,7 @@ def commit_below_an_answered_read() -> Patches:
     ]
 
 
-@mutant(faults="net,process", workload="bank", seed=0, seconds=8)
+@mutant(faults="net,process", workload="bank", seconds=8)
 def locks_not_seen_by_readers() -> Patches:
     """Snapshot reads ignore locks whose transactions may have committed below them."""
 
@@ -84,7 +84,7 @@ def locks_not_seen_by_readers() -> Patches:
     return [patch.object(reader, "blocks", patched), patch("nokv.mvcc.scan.blocks", patched)]
 
 
-@mutant(faults="net", workload="counter", seed=24, seconds=5)
+@mutant(faults="net", workload="counter", seconds=5)
 def retry_not_recognised() -> Patches:
     """A repeated write does not find the commit record of its first attempt."""
 
@@ -122,7 +122,7 @@ def identity_used_twice() -> Patches:
     return [patch.object(WriteIds, "take", patched)]
 
 
-@mutant(faults="process,jump", workload="registers", seconds=10, seed=7)
+@mutant(faults="process,jump", workload="registers", seconds=10)
 def oracle_window_not_persisted() -> Patches:
     """A new leader of group 0 does not know which timestamps earlier leaders have issued."""
 
@@ -154,13 +154,13 @@ def late_request_joins_a_combined_request() -> Patches:
     return [patch.object(TimestampCombiner, "answered", postponed), patch.object(TimestampCombiner, "take", joining)]
 
 
-@mutant(faults="kill-client", workload="bank", seed=8, seconds=5)
+@mutant(faults="kill-client", workload="bank", seconds=5)
 def locks_of_the_dead_stay() -> Patches:
     """Leaders do not look for expired locks, so locks that no reader finds are never resolved."""
     return [patch.object(LockCleanup, "scan_expired", lambda *_given: None)]
 
 
-@mutant(faults="", workload="registers", seed=2, seconds=9)
+@mutant(faults="", workload="registers", seconds=9)
 def old_snapshots_are_not_refused() -> Patches:
     """A read below the safe point is not refused, although garbage collection has removed some of its versions."""
     read = vars(evaluate)["evaluate_read"]
@@ -171,7 +171,7 @@ def old_snapshots_are_not_refused() -> Patches:
     return [patch("nokv.workers.state.state_machine.evaluate_read", patched)]
 
 
-@mutant(faults="", workload="lists", seed=1, seconds=9)
+@mutant(faults="", workload="lists", seconds=9)
 def commit_timestamp_before_the_prewrites() -> Patches:
     """A client requests its commit timestamp before it has locked all of its keys. Readers above such an early commit
     timestamp may already have read the keys without seeing locks."""
@@ -188,7 +188,7 @@ def commit_timestamp_before_the_prewrites() -> Patches:
     return [patch.object(LockingCommit, "_decide", hasty), patch.object(CommitMachine, "set_timestamp", taken)]
 
 
-@mutant(faults="", workload="lists", seed=31, seconds=6)
+@mutant(faults="", workload="lists", seconds=6)
 def decision_below_a_fence() -> Patches:
     """The last region chooses a commit timestamp below the timestamps of reads in the other regions."""
     last_request, send, read = CommitMachine.last_request, Commits._send, TxnView.read

@@ -22,13 +22,13 @@ SLOW_REPLY_MS: Final = 200
 REMOVED: Final = "definition-unlocked,split,transfer-leader"
 
 
-@mutant(faults=RUSHED, workload="table", seed=0, seconds=10, anomaly=UNLOCKED)
+@mutant(faults=RUSHED, workload="table", seconds=10, anomaly=UNLOCKED)
 def value_lease_ends_by_the_oracle() -> Patches:
     """The leader of a definition lets a lease expire as soon as the oracle's time has passed it."""
     return [patch.object(PinnedLocks, "may_expire", lambda *_given: True)]
 
 
-@mutant(faults=RUSHED, workload="table", seed=3, seconds=10, anomaly=UNLOCKED)
+@mutant(faults=RUSHED, workload="table", seconds=10, anomaly=UNLOCKED)
 def new_leader_ignores_value_leases() -> Patches:
     """A leader keeps only the locks that its own worker has proposed."""
     left_ms = PinnedLocks.left_ms
@@ -46,25 +46,25 @@ def _ignoring_pins(module: str) -> Patches:
     return [patch(f"nokv.mvcc.two_phase.{module}.decode_lock", patched)]
 
 
-@mutant(faults=REMOVED, workload="table", seed=0, seconds=10, anomaly=UNLOCKED)
+@mutant(faults=REMOVED, workload="table", seconds=10, anomaly=UNLOCKED)
 def commit_ends_a_value_lease() -> Patches:
     """A commit removes a pinned lock."""
     return _ignoring_pins("commit")
 
 
-@mutant(faults=REMOVED, workload="table", seed=0, seconds=10, anomaly=UNLOCKED)
+@mutant(faults=REMOVED, workload="table", seconds=10, anomaly=UNLOCKED)
 def rollback_ends_a_value_lease() -> Patches:
     """A rollback removes a pinned lock."""
     return _ignoring_pins("rollback")
 
 
-@mutant(faults=REMOVED, workload="table", seed=0, seconds=10, anomaly=UNLOCKED)
+@mutant(faults=REMOVED, workload="table", seconds=10, anomaly=UNLOCKED)
 def resolve_ends_a_value_lease() -> Patches:
     """A resolution removes a pinned lock."""
     return _ignoring_pins("resolve")
 
 
-@mutant(faults=RUSHED, workload="table", seed=18, seconds=10, anomaly=UNLOCKED)
+@mutant(faults=RUSHED, workload="table", seconds=10, anomaly=UNLOCKED)
 def value_lease_without_drift() -> Patches:
     """A lease counts to its very end, as if all clocks ran at the same rate."""
 
@@ -74,7 +74,7 @@ def value_lease_without_drift() -> Patches:
     return [patch.object(value_leases, "_certain_ms", patched)]
 
 
-@mutant(faults=RUSHED, workload="table", seed=0, seconds=10, anomaly=UNLOCKED)
+@mutant(faults=RUSHED, workload="table", seconds=10, anomaly=UNLOCKED)
 def value_lease_counted_from_the_reply() -> Patches:
     """A worker counts a lease from the arrival of the reply, however long the reply was on its way."""
     receive, tick = HeldLeases.receive, HeldLeases.tick
@@ -95,7 +95,7 @@ def value_lease_counted_from_the_reply() -> Patches:
     return [patch.multiple(HeldLeases, receive=delayed, tick=patched)]
 
 
-@mutant(faults=RUSHED, workload="table", seed=90, seconds=10, anomaly=UNLOCKED)
+@mutant(faults=RUSHED, workload="table", seconds=10, anomaly=UNLOCKED)
 def renewal_shortens_a_value_lease() -> Patches:
     """The next lease covers only the timestamps that are left of the lease that it replaces, and not its real time."""
     request, lock, receive = GrantedLeases.request, GrantedLeases._lock, HeldLeases.receive

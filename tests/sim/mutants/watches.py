@@ -37,13 +37,13 @@ class _IgnoredLocks(Locks):
         self.encoded, self.raw = next(self._records, (b"", b""))
 
 
-@mutant(workload="watch", seed=2, seconds=4)
+@mutant(workload="watch", seconds=4)
 def watch_above_an_open_lock() -> Patches:
     """A region reports its changes up to a timestamp at which a locked key may still be committed."""
     return [patch.object(changes, "Locks", _IgnoredLocks)]
 
 
-@mutant(workload="watch", seed=1, seconds=4)
+@mutant(workload="watch", seconds=4)
 def change_before_its_commit() -> Patches:
     """A region reports a change when its key is locked."""
     read = changes.changes
@@ -71,7 +71,7 @@ def change_before_its_commit() -> Patches:
     return [patch("nokv.mvcc.evaluate.changes", too_early), patch.object(changes, "Locks", _IgnoredLocks)]
 
 
-@mutant(workload="watch", seed=1, seconds=4)
+@mutant(workload="watch", seconds=4)
 def watch_with_a_gap_after_a_split() -> Patches:
     """A client considers the reply of a region complete, although the region has lost a part of its keys."""
     read = RangeReader._read
@@ -98,7 +98,7 @@ def watch_with_a_gap_after_a_split() -> Patches:
     return [patch.object(RangeReader, "_read", first_region_only)]
 
 
-@mutant(workload="watch", seed=1, seconds=4)
+@mutant(workload="watch", seconds=4)
 def watch_repeats_after_resuming() -> Patches:
     """A watch begins half a second before the timestamp at which it should continue."""
 
@@ -108,7 +108,7 @@ def watch_repeats_after_resuming() -> Patches:
     return [patch("nokv.client._async.twins.watch.watch_position", earlier)]
 
 
-@mutant(workload="watch", seed=1, seconds=4)
+@mutant(workload="watch", seconds=4)
 def expiry_forgotten_by_a_new_watch() -> Patches:
     """A new watch does not look for the values that will expire. It knows only those that it sees itself."""
     begin = Expiries.__init__
@@ -119,13 +119,13 @@ def expiry_forgotten_by_a_new_watch() -> Patches:
     return [patch.object(Expiries, "__init__", patched)]
 
 
-@mutant(workload="watch", seed=1, seconds=4)
+@mutant(workload="watch", seconds=4)
 def recent_changes_used_too_early() -> Patches:
     """A leader uses its record of recent changes for changes from before the record began."""
     return [patch.object(RecentChanges, "since", property(lambda self: self._forgotten_ts))]
 
 
-@mutant(workload="watch", seed=6, seconds=4)
+@mutant(workload="watch", seconds=4)
 def watch_begins_without_a_fence() -> Patches:
     """A watch begins at a timestamp below which a write in flight can still commit."""
 
@@ -135,13 +135,13 @@ def watch_begins_without_a_fence() -> Patches:
     return [patch.object(RangeReader, "fence", no_fence)]
 
 
-@mutant(workload="watch", seed=6, seconds=4)
+@mutant(workload="watch", seconds=4)
 def get_after_now_without_a_fence() -> Patches:
     """A write in flight can commit after a get, and below the timestamp that `now` has returned before the get."""
     return [patch.object(Fences, "give_out", lambda _self, ts, _origin: ts)]
 
 
-@mutant(workload="watch", seed=2, anomaly=SUMMARY)
+@mutant(workload="watch", anomaly=SUMMARY)
 def summary_without_a_snapshot() -> Patches:
     """The commits that a snapshot or a move writes in runs are counted, but do not enter the summaries."""
     added_run = Buckets.added_run
@@ -154,7 +154,7 @@ def summary_without_a_snapshot() -> Patches:
     return [patch.object(Buckets, "added_run", only_counted)]
 
 
-@mutant(workload="watch", seed=1, seconds=4, anomaly=SUMMARY)
+@mutant(workload="watch", seconds=4, anomaly=SUMMARY)
 def summary_lost_in_a_cut() -> Patches:
     """The parts of a bucket inherit its bound of the timestamps, but not that of the expiries."""
     replace_bucket = Buckets.replace
@@ -166,7 +166,7 @@ def summary_lost_in_a_cut() -> Patches:
     return [patch.object(Buckets, "replace", without_expiries)]
 
 
-@mutant(workload="watch", seed=1, anomaly=SUMMARY)
+@mutant(workload="watch", anomaly=SUMMARY)
 def summary_list_taken_as_complete() -> Patches:
     """A search trusts the list of a bucket for positions before the list began, as after a restart."""
     above = RecentKeys.above

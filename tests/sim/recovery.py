@@ -139,6 +139,8 @@ class RecoveryWorld(World):
 
     keeps_all_commits = False
 
+    checks_time = False  # a recovery loses values, and moves the time ahead
+
     def __init__(self, options: Options, out: Callable[[str], None] | None = None) -> None:
         self._transfers: Final = Transfers()
         super().__init__(options, out, self._transfers)

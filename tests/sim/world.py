@@ -119,6 +119,8 @@ class World:
     """Time between two comparisons of all replicas."""
     keeps_all_commits = True
     """False if the run may lose committed data, so that a true outcome may become false."""
+    checks_time = True
+    """Whether a run with faults checks the cluster's time and the expiry of values."""
     ends_with_problem = False
     """Whether the run ends with a lasting problem, which checks the health report."""
 
@@ -186,7 +188,7 @@ class World:
         self._wait_for_format()
         self._clients_began_us = loop.now_us
         self.clients.start()
-        if options.rates:
+        if options.rates and self.checks_time:
             self.time.start(self.clients.operator)
         self._warm_up()
         self._run_faults()

@@ -76,6 +76,7 @@ from nokv.storage.engine import Engine
 from nokv.storage.wal.log import Wal
 from nokv.workers.base.effects import Effects
 from nokv.workers.base.pacing import NOTHING_DUE_MS
+from nokv.workers.leader_eviction import degraded_successor
 from nokv.workers.replica.conf_changes import propose_change
 from nokv.workers.replica_host import ReplicaHost
 from nokv.workers.worker import frame_refusal
@@ -687,6 +688,9 @@ class ManifestCore:
     def _transfer_leader(
         self, _call: ClientCall, request: control.TransferLeaderRequest
     ) -> control.TransferLeaderReply | errors.ErrorDetail:
+        degraded = degraded_successor(request.to_store, self.store_id, self.heartbeats.degraded_disks())
+        if degraded is not None and self._replica.leads:
+            return degraded
         refusal = self._replica.transfer_leader(request.to_store)
         self.host.touch(self._replica)
         return refusal or control.TransferLeaderReply()

@@ -61,6 +61,7 @@ from nokv.workers.fairness.costs import SMALL_COST_MAX
 from nokv.workers.fairness.reply_budget import Allowance
 from nokv.workers.gc.lock_cleanup import sparing_locks
 from nokv.workers.gc.old_versions import LARGE_BYTES
+from nokv.workers.leader_eviction import degraded_successor
 from nokv.workers.metrics.watchers import Watchers
 from nokv.workers.policies.contention import ContentionPolicy
 from nokv.workers.policies.incoming_write import IncomingWrite
@@ -464,13 +465,8 @@ class Admission:
         except DECODE_ERRORS as error:
             return errors.MalformedFrame(str(error))
 
-        degraded = host.reserve.degraded
-        if to_store in degraded and self._store_id not in degraded:
-            reason = (
-                f"the disk of store {to_store} is nearly full or slow, its files are damaged, or its network "
-                "loses packets, so the leadership would move away again"
-            )
-            return errors.InvalidArgument("to_store", reason)
+        if degraded := degraded_successor(to_store, self._store_id, host.reserve.degraded):
+            return degraded
 
         refusal = replica.plan_transfer(to_store) if is_for_balance else replica.transfer_leader(to_store)
         if refusal is None:

@@ -33,6 +33,7 @@ from collections.abc import Callable, Collection, Mapping
 from typing import Final
 
 from nokv.config import RaftSection
+from nokv.proto.errors import InvalidArgument
 from nokv.proto.ids import LogIndex, RegionId, StoreId
 from nokv.proto.region import PeerRole
 from nokv.proto.vitals import SLOW_SYNC_TICKS, SYNC_US, Speed
@@ -291,3 +292,14 @@ class LeaderEviction:
 def _waits_for_own_disk(replica: Replica) -> bool:
     """Whether a majority without this leader has committed an entry that is not durable on its own disk."""
     return replica.leads and replica.commit > replica.node.match_indexes().get(replica.peer_id, LogIndex(0))
+
+
+def degraded_successor(to_store: StoreId, own: StoreId, degraded: Collection[StoreId]) -> InvalidArgument | None:
+    """Refuse a requested transfer from a sound store to a degraded one."""
+    if to_store not in degraded or own in degraded:
+        return None
+    reason = (
+        f"the disk of store {to_store} is nearly full or slow, its files are damaged, or its network "
+        "loses packets, so the leadership would move away again"
+    )
+    return InvalidArgument("to_store", reason)

@@ -18,7 +18,6 @@ FIRST_FORMAT: Final = 1
 """The format that a process assumes until it has learned the format of its cluster."""
 SERVING_FORMAT: Final = 8
 """The lowest format at which a cluster accepts writes. Clients assume it, and HOLD_SETTING does not apply below it."""
-COORDINATING_FORMAT: Final = SERVING_FORMAT
 NEWEST_FORMAT: Final = 8
 """The highest format that this version knows."""
 HOLD_SETTING: Final = "node.hold_data_format"

@@ -5,7 +5,6 @@ from collections.abc import Sequence
 
 import pytest
 
-from nokv.proto.formats import COORDINATING_FORMAT
 from tests.client.fakes.fake_cluster import FakeCluster
 from tests.client.fakes.simulation import LATENCY_S, Simulation
 from tests.docs.pages import read
@@ -14,8 +13,8 @@ from tests.docs.pages import read
 def commit_round_trips(
     *, reads: Sequence[bytes] = (), puts: Sequence[bytes] = (), adds: Sequence[bytes] = (), value: bytes = b"1"
 ) -> int:
-    """The regions begin at "b" and "c". The client drives the commit, as at this data format."""
-    sim = Simulation(FakeCluster(cuts=(b"b", b"c"), limits={"data_format": COORDINATING_FORMAT - 1}))
+    """The regions begin at "b" and "c". The client drives the commit, because this cluster has no coordinator."""
+    sim = Simulation(FakeCluster(cuts=(b"b", b"c"), limits={"lacks_coordinator": 1}))
 
     async def scenario() -> int:
         async with sim.client(isolation="serializable") as db:

@@ -652,7 +652,13 @@ def test_every_module_has_a_docstring() -> None:
 
 
 THREAD_MAINS = frozenset(
-    {"workers.environment", "recipes._async.worker", "recipes._sync.worker", "client.background.async_lanes"}
+    {
+        "workers.environment",
+        "recipes._async.worker",
+        "recipes._sync.worker",
+        "client.background.async_lanes",
+        "client.batching.async_coalescer",
+    }
 )
 """Modules with the main of a thread or task, which hands every error to its owner or logs that of a job's handler."""
 

@@ -293,7 +293,7 @@ def _after_refusal(
                     raise ctx.failed(NokvError(str(cause), code=cause.code))
                 tried.skipped[store_id] = SkipReason.DISK_FULL
                 return _next_store(ctx, cache, route, tried)
-            if isinstance(detail, errors.FormatTooLow) and (detail.outdated or detail.silent or detail.holding):
+            if isinstance(detail, errors.FormatTooLow) and (detail.outdated or detail.silent):
                 raise ctx.failed(cause)  # without such stores, the node may only have to learn the format
             if key := reserved_key(detail):
                 note_refusal()

@@ -98,12 +98,25 @@ def _span_fields(span: SpanStatus) -> dict[str, object]:
     }
 
 
+def _end_of_retention_ms(archive: Archive) -> int:
+    """The time from which an age counts back.
+
+    In a directory, this is at most the newest moment, so that a clock that is ahead cannot remove the whole history. A
+    bucket refuses requests that are signed with such a clock. Its lifecycle rule removes objects by their real age, so
+    pruning must go on while the follower is down.
+    """
+    if archive.locks is None:
+        return clocks.wall_ms()
+    with archive.reading():
+        positions = archive.read_spans(lambda spans: [span.state.position for span in spans])
+    return min(clocks.wall_ms(), max(map(physical_ms, positions), default=0))
+
+
 def run_pruner(archive: Archive, moment: str, *, months: int, dry_run: bool, yes: bool, as_json: bool) -> None:
     """Prune and print the result.
 
     Args:
-        moment: the first moment to keep. An age counts back from the newest moment of the backup, unless the clock is
-            earlier. Otherwise a clock that is ahead would remove the whole history.
+        moment: the first moment to keep, as a time or an age.
         months: `moment` was given as this number of minutes, which may have been meant as months.
 
     Raises:
@@ -122,10 +135,7 @@ def run_pruner(archive: Archive, moment: str, *, months: int, dry_run: bool, yes
         unit = "minute" if months == 1 else "minutes"
         warn(f"--prune {months}m keeps {months} {unit}: write {months}min for minutes, or {31 * months}d for months")
     archive.index()
-    with archive.reading():
-        positions = archive.read_spans(lambda spans: [span.state.position for span in spans])
-    newest_ms = max(map(physical_ms, positions), default=0)
-    before = parse_moment(moment, min(clocks.wall_ms(), newest_ms))
+    before = parse_moment(moment, _end_of_retention_ms(archive))
 
     if dry_run:
         with archive.reading():

@@ -30,6 +30,7 @@ from nokv.backup.locations import s3
 from nokv.backup.locations.address import S3Url, open_location
 from nokv.backup.locations.cipher import Cipher
 from nokv.backup.locations.location import ABSENT, Location
+from nokv.cli.cluster.continuous_backup import run_pruner
 from nokv.client import tail
 from nokv.proto.ids import LATEST, Ts
 from nokv.proto.kv import KeyChange
@@ -335,3 +336,18 @@ def test_a_conflict_at_the_completion_of_an_upload_begins_a_new_upload(
     (place / "large").upload(content := Random(0).randbytes(2500))
 
     assert (place / "large").content()[:] == content and len(completed) == 2
+
+
+@pytest.mark.slow
+async def test_an_age_in_a_bucket_counts_back_from_now_although_the_follower_has_stopped(
+    db: AsyncMemoryClient, place: Location, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A lifecycle rule would otherwise remove the segments that the pruning keeps."""
+    await history(db, place, 2)
+    in_a_month_ms = wall_ms() + 31 * 86_400_000
+    monkeypatch.setattr("nokv.system.clocks.wall_ms", lambda: in_a_month_ms)
+
+    run_pruner(Archive(place), "7d", months=0, dry_run=False, yes=True, as_json=True)
+
+    [span] = Archive(place).spans()
+    assert span.first == span.state.position

@@ -17,7 +17,6 @@ from nokv.gateway.batching.queues import Queues
 from nokv.gateway.batching.transactions import Transactions
 from nokv.gateway.call import Blocked, Call, Identity, Request, Scope, Services, SessionState
 from nokv.gateway.clients.pipeline import can_repeat
-from nokv.gateway.cluster_clock import CLOCK_SKEW_MS_MAX
 from nokv.gateway.command_info import COMMAND_INFO
 from nokv.gateway.commands.table import COMMANDS
 from nokv.gateway.data.collection import Collection
@@ -38,6 +37,12 @@ from nokv.gateway.types.strings import overwrites
 from nokv.gateway.waiting.channels import Channels
 from nokv.gateway.waiting.waiters import Waiters
 
+CLOCK_SKEW_MS_MAX: Final = 5000
+"""The largest tolerated difference between the oracle's clock and the wall clock.
+
+Times since 1970 in commands usually refer to the oracle's clock, by which values expire. That clock may jump by this
+much after a crash. If the difference is larger, the times refer to the wall clock.
+"""
 REPLY_BYTES_MAX: Final = 128 << 20
 """Maximum size of the replies of one job, in addition to the values that it has read."""
 

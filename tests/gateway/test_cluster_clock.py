@@ -1,8 +1,8 @@
-"""A wrong clock of the gateway's machine changes no expiry."""
+"""A wrong clock of the gateway's machine deletes no key early."""
 
 import pytest
 
-from nokv.gateway.cluster_clock import CLOCK_SKEW_MS_MAX, ROUNDING_MS, ClusterClock
+from nokv.gateway.cluster_clock import ROUNDING_MS, ClusterClock
 from nokv.gateway.execution import Commands
 from nokv.gateway.request_timer import RequestTimer
 from nokv.gateway.session import Session
@@ -24,8 +24,8 @@ class Machine:
         return self.clock.now_ms() - self.true_ms()
 
 
-@pytest.mark.parametrize(("off_ms", "error_ms"), [(0, 0), (HOUR_MS, ROUNDING_MS), (-HOUR_MS, -CLOCK_SKEW_MS_MAX)])
-async def test_a_step_between_two_measurements_is_limited(off_ms: int, error_ms: int) -> None:
+@pytest.mark.parametrize(("off_ms", "error_ms"), [(0, 0), (HOUR_MS, ROUNDING_MS), (-HOUR_MS, -HOUR_MS)])
+async def test_a_step_ahead_between_two_measurements_is_limited(off_ms: int, error_ms: int) -> None:
     gateway = MemoryGateway()
     async with gateway.db:
         machine = Machine(gateway)
@@ -35,8 +35,8 @@ async def test_a_step_between_two_measurements_is_limited(off_ms: int, error_ms:
         assert machine.error_ms() == error_ms
 
 
-@pytest.mark.parametrize("off_ms", [HOUR_MS, -HOUR_MS])
-async def test_a_time_since_1970_does_not_depend_on_the_gateways_clock(off_ms: int) -> None:
+@pytest.mark.parametrize(("off_ms", "program_off_s"), [(HOUR_MS, 0), (-HOUR_MS, -3600)])
+async def test_a_time_since_1970_holds_beside_a_wrong_clock_of_the_gateway(off_ms: int, program_off_s: int) -> None:
     gateway = MemoryGateway()
     async with gateway.db:
         machine = Machine(gateway)
@@ -44,7 +44,7 @@ async def test_a_time_since_1970_does_not_depend_on_the_gateways_clock(off_ms: i
         await machine.clock.measure()
         commands = Commands(gateway.db, gateway.metrics, machine.clock.now_ms)
         session = Session(commands, gateway.metrics, RequestTimer(lambda: 0.0))
-        end = int(gateway.clock()) + 1800
+        end = int(gateway.clock()) + program_off_s + 1800
 
         await gateway(f"SET a 1 EXAT {end}", "SADD b 1", f"EXPIREAT b {end}", session=session)
 

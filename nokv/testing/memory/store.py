@@ -106,6 +106,8 @@ class MemoryStore:
         self._engine = MemoryEngine()
         self._info = StoreInfo(STORE, ADDRESS, "")
 
+        self._last_clocks_ms = 0, 0
+        self._passed_ms = 0
         self._oracle = Oracle()
         self._oracle.lead(Ts(TS_STEP))  # a clock may begin at 0, which is not a timestamp
         self._origin = max(Ts(TS_STEP), ts_of(round(clock() * 1000)))
@@ -245,6 +247,16 @@ class MemoryStore:
         passed_ms = self._clock() * 1000 - physical_ms(request.after_ts)
         return AwaitChangeReply(leader.written_ts > request.after_ts or passed_ms >= request.wait_ms)
 
+    def _read_clock(self) -> ClockReading:
+        """A test may freeze or set the system's clock. Only time that has passed on both that clock and the monotonic
+        one counts as passed. The oracle follows a step ahead anyway."""
+        now_ms = round(self._clock() * 1000)  # rounding of float seconds may lose a millisecond
+        real_ms = now_ms if self.expiry_clock.is_manual else boot_ms()
+        last_now_ms, last_real_ms = self._last_clocks_ms
+        self._last_clocks_ms = now_ms, real_ms
+        self._passed_ms += max(0, min(now_ms - last_now_ms, real_ms - last_real_ms))
+        return ClockReading(self._passed_ms, now_ms, now_ms)
+
     def _timestamps(self, request: TsoRequest) -> msgspec.Struct:
         refusal = self._oracle.refusal(request.count, request.above)
         if refusal is not None:
@@ -252,8 +264,7 @@ class MemoryStore:
         if request.above:
             self._oracle.advance(request.above)
             self._origin = max(self._origin, self._oracle.advanced_to)
-        now_ms = round(self._clock() * 1000)  # rounding of float seconds may lose a millisecond
-        reading = ClockReading(now_ms if self.expiry_clock.is_manual else boot_ms(), now_ms, now_ms)
+        reading = self._read_clock()
         reply = self._oracle.grant(reading, request.count)
         if reply is None:
             until = self._oracle.wanted_window(reading)

@@ -114,6 +114,12 @@ class NokvError(Exception):
         plural = "s" if attempts != 1 else ""
         self.args = (f"{self}; gave up after {attempts} attempt{plural} in {elapsed_s:.3g} s", *self.args[1:])
 
+    def _describe_write_of(self, other: NokvError) -> None:
+        """Take the outcome of another error, and what `resolve` needs to know about its write."""
+        self.outcome = other.outcome
+        self.primary, self.start_ts = other.primary, other.start_ts
+        self._plain_parts = other._plain_parts
+
     def copy(self) -> Self:
         """An equal error with the same cause, for another caller. It does not share the traceback."""
         twin = _rebuild(type(self), self.args, dict(self.__dict__))
@@ -359,9 +365,7 @@ class CommitUnknownError(NokvError):
         client = db if db is not None else self._client
         if client is None:
             raise UsageError("the error has no client, e.g. because it was pickled: pass one to resolve()")
-        if self._parts is not None:
-            return client.resolve(self, timeout=timeout)
-        return client.locks.outcome(self.primary, self.start_ts, timeout=timeout)
+        return client.resolve(self, timeout=timeout)
 
     def __reduce__(self) -> tuple[Any, ...]:
         build, (kind, args, fields) = super().__reduce__()

@@ -580,15 +580,22 @@ class AsyncClient:
 
         Raises:
             UsageError: the error belongs to a call with several commits, which may be partly applied.
-            NokvError: the outcome is not known within `timeout` seconds (None: the client's).
+            NokvError: the outcome is not known within `timeout` seconds (None: the client's), or any more. Like
+                `error`, this error has the outcome "unknown".
         """
         if error.outcome == "not_applied":
             return None
-        if error._parts is not None:
-            return await self._resolve_parts(error._parts, timeout)
-        if not error.start_ts:
-            raise UsageError("this error does not belong to a single write or transaction, so it has no single outcome")
-        return await self.locks.outcome(error.primary, error.start_ts, timeout=timeout)
+        try:
+            if error._parts is not None:
+                return await self._resolve_parts(error._parts, timeout)
+            if not error.start_ts:
+                raise UsageError(
+                    "this error does not belong to a single write or transaction, so it has no single outcome"
+                )
+            return await self.locks.outcome(error.primary, error.start_ts, timeout=timeout)
+        except NokvError as failure:  # a handler further out must not take the write for failed
+            failure._describe_write_of(error)
+            raise
 
     async def _resolve_parts(self, parts: Parts, timeout: Duration | None) -> int | None:
         is_partly_applied = parts.is_partly_applied

@@ -25,7 +25,7 @@ from nokv.client._sync.twins.oracle import BlockingOracle
 from nokv.client.calls.call_context import CallContext
 from nokv.client.compound import CompoundCall
 from nokv.client.connections.blocking_net import current_owner
-from nokv.client.errors import LimitError, NokvError, UsageError, WrongThreadError
+from nokv.client.errors import LimitError, NokvError, SnapshotTooOldError, UsageError, WrongThreadError
 from nokv.client.limits import BytesLike, checked_pair
 from nokv.client.outcome import MAY_BE_APPLIED, Event, Outcome
 from nokv.client.priority import low_priority
@@ -89,6 +89,7 @@ class Loader:
 
         Raises:
             NokvError: a part of the pairs is stored, see `written`. Calling `run` again continues without a gap.
+            SnapshotTooOldError: an answer was lost longer ago than `gc.lifetime_ms`. A new loader must continue.
             TypeError: a pair is invalid. A new loader must continue.
             LimitError: a pair is too large. A new loader must continue.
             Exception: any exception from the iterable. A new loader must continue.
@@ -99,8 +100,10 @@ class Loader:
             try:
                 self._owner = current_owner()
                 self._write_rounds(call, on_progress)
-            except NokvError:
+            except NokvError as error:
                 self._abandon_requests()
+                if isinstance(error, SnapshotTooOldError):
+                    error.add_note(f"Pairs from the index {self.written} on may be stored. A new loader must continue.")
                 if self.written or any(write.progress.outcome in MAY_BE_APPLIED for write in self._round.writes):
                     call.note_applied()
                 raise

@@ -94,6 +94,22 @@ def test_a_write_keeps_its_start_timestamp_if_that_is_collected_after_a_lost_ans
     assert (error.outcome, {error.start_ts}) == ("unknown", start_timestamps(sim.cluster))
 
 
+def test_an_error_of_resolve_keeps_the_outcome_of_the_write_unknown(sim):
+    sim.cluster.fail_next(Kind.KV_COORDINATED, Fault.LOSE_REPLY, TOO_OLD)
+    sim.cluster.fail_next(Kind.KV_CHECK_TXN_STATUS, TOO_OLD)
+
+    async def scenario():
+        async with sim.client() as db:
+            with pytest.raises(nokv.CommitUnknownError) as unknown:
+                await db.run(write_both)
+            with pytest.raises(nokv.SnapshotTooOldError) as caught:
+                await unknown.value.resolve()
+            return caught.value.outcome, await db.resolve(caught.value)
+
+    outcome, commit_ts = sim.run(scenario())
+    assert outcome == "unknown" and commit_ts
+
+
 def test_a_write_whose_only_request_was_too_old_takes_a_new_start_timestamp(sim):
     sim.cluster.fail_next(Kind.KV_COORDINATED, TOO_OLD)
 

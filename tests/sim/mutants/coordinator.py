@@ -19,7 +19,7 @@ from tests.sim.mutants.kinds import Patches, mutant
 short_mutant = partial(mutant, short=True)
 
 
-@short_mutant(faults="client-loss", workload="strict-lists", anomaly="G1a")
+@short_mutant(faults="client-loss,lost-answer", workload="strict-lists", anomaly="G1a")
 def coordinator_skips_the_rollback_of_the_primary() -> Patches:
     """A coordinator takes a conflict for final, although an earlier run of the same commit may have caused it."""
     send = Coordination._send

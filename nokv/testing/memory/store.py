@@ -251,7 +251,10 @@ class MemoryStore:
         """A test may freeze or set the system's clock. Only time that has passed on both that clock and the monotonic
         one counts as passed. The oracle follows a step ahead anyway."""
         now_ms = round(self._clock() * 1000)  # rounding of float seconds may lose a millisecond
-        real_ms = now_ms if self.expiry_clock.is_manual else boot_ms()
+        if self.expiry_clock.is_manual:
+            return ClockReading(now_ms, now_ms, now_ms)
+
+        real_ms = boot_ms()
         last_now_ms, last_real_ms = self._last_clocks_ms
         self._last_clocks_ms = now_ms, real_ms
         self._passed_ms += max(0, min(now_ms - last_now_ms, real_ms - last_real_ms))

@@ -137,6 +137,7 @@ class Queue[V](Iterator[Job[V]]):
         # Constant
         self._db = checked_kind("db", db, Client)
         self._prefix = as_bytes("prefix", prefix)
+        self._waiting_text = f"waiting for a job of {printable(self._prefix)}"
         if not self._prefix:
             raise UsageError("the prefix of the queue is empty: give at least one byte")
         self._keys = QueueKeys(self._prefix)
@@ -592,7 +593,7 @@ class Queue[V](Iterator[Job[V]]):
     ) -> Jobs[V]:
         db = self._db
         keys = self._keys
-        retries = Retries(f"waiting for a job of {printable(self._prefix)}", timeout, gate)
+        retries = Retries(self._waiting_text, timeout, gate)
         wanted = NextJobs(
             db,
             keys,

@@ -16,7 +16,7 @@ import nokv
 from nokv.backup.dump import back_up
 from nokv.backup.files import Directory
 from nokv.backup.restore import restore
-from nokv.recipes import AsyncQueue, JobNotFoundError, Queue
+from nokv.recipes import AsyncQueue, Queue
 from nokv.testing import AsyncMemoryClient, ManualClock, MemoryClient
 from ops.cluster_tests.program import Skipped
 from tests.recipes.last_release import import_last_release
@@ -386,6 +386,4 @@ def test_a_worker_of_the_last_release_loses_no_job_with_a_priority_or_an_outcome
             clock.advance(60)
 
         assert sorted(done) == list(range(-6, 7))
-        for job_id in ids:
-            with pytest.raises(JobNotFoundError):
-                queue.wait(job_id)
+        assert {queue.wait(job_id).state for job_id in ids} == {"finished"}

@@ -58,6 +58,9 @@ class TimeCheck:
     def start(self, client: AsyncClient) -> None:
         """Begin the checks. REQUIRES: no fault has occurred."""
         self._watch.further_checks.append(self._check_oracle)
+        for node in self._cluster.nodes.values():  # a clock may step back before the next pass
+            for process in node.processes():
+                self._check_oracle(process)
         self._task = asyncio.Task(self._check_values(client), loop=self._cluster.loop)
         self._task.add_done_callback(self._cluster.loop.note_end)
 

@@ -1,8 +1,11 @@
 """Planted bugs that earlier versions of the product had."""
 
 from collections.abc import Iterator, Sequence
-from typing import Any
+from random import Random
+from typing import Any, Final
 from unittest.mock import patch
+
+from msgspec.structs import replace
 
 from nokv.manifest.processes import Processes
 from nokv.mvcc import scan
@@ -12,7 +15,11 @@ from nokv.workers.base.effects import Effects
 from nokv.workers.replica import log_retention
 from nokv.workers.replica.proposals import Pipeline, Waiter
 from nokv.workers.replica.timestamp_floor import CHECK_VALID_MS, FutureTimestampCheck
+from tests.sim.faults import FAULTS
 from tests.sim.mutants.kinds import Patches, mutant
+from tests.sim.options import MS
+
+HOUR_MS: Final = 3_600_000
 
 
 @mutant(faults="", workload="registers")
@@ -38,14 +45,22 @@ def compaction_never_ends() -> Patches:
     return [patch.object(Pipeline, "complete", patched)]
 
 
-@mutant(faults="jump,transfer-leader,process", workload="bank", seconds=12)
+@mutant(faults="jump,transfer-leader", workload="pairs", seconds=8)
 def old_answer_of_the_oracle() -> Patches:
     """The oracle refuses later timestamps because of a timestamp that it issued before its clock jumped."""
 
     def patched(self: FutureTimestampCheck, _ts: Ts, now_ms: int) -> bool:
         return now_ms - self._answered_ms < CHECK_VALID_MS
 
-    return [patch.object(FutureTimestampCheck, "is_refuted", patched)]
+    def jump_most(cluster: Any, rng: Random) -> None:
+        """No bug: the oracle follows only a majority of the clocks, which single jumps seldom form. The second
+        jump follows the answer for which the first one makes a leader ask."""
+        for store_id in rng.sample(cluster.stores(), len(cluster.stores()) - 1):
+            for after_us in (0, CHECK_VALID_MS // 2 * MS):
+                cluster.loop.after(after_us, cluster.nodes[store_id].clock.jump, HOUR_MS)
+
+    jumps = patch.dict(FAULTS, jump=replace(FAULTS["jump"], begin=jump_most))
+    return [patch.object(FutureTimestampCheck, "is_refuted", patched), jumps]
 
 
 @mutant(faults="change-members,net", workload="bank", seconds=9)

@@ -188,7 +188,7 @@ def commit_timestamp_before_the_prewrites() -> Patches:
     return [patch.object(LockingCommit, "_decide", hasty), patch.object(CommitMachine, "set_timestamp", taken)]
 
 
-@mutant(faults="", workload="lists", seconds=6)
+@mutant(faults="", workload="strict-lists,bank", short=True)
 def decision_below_a_fence() -> Patches:
     """The last region chooses a commit timestamp below the timestamps of reads in the other regions."""
     last_request, send, read = CommitMachine.last_request, Commits._send, TxnView.read

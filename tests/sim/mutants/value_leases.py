@@ -64,7 +64,7 @@ def resolve_ends_a_value_lease() -> Patches:
     return _ignoring_pins("resolve")
 
 
-@mutant(faults=RUSHED, workload="table", seconds=10, anomaly=UNLOCKED)
+@mutant(faults="definition-rushed", workload="table", seconds=8, anomaly=UNLOCKED)
 def value_lease_without_drift() -> Patches:
     """A lease counts to its very end, as if all clocks ran at the same rate."""
 

@@ -89,13 +89,14 @@ def definition_unlocked(cluster: Cluster, rng: Random) -> None:
         worker.host.touch(replica)
 
 
-def trusted_keys(cluster: Cluster) -> list[tuple[int, bytes]]:
-    """(store, key) of the leases that some worker's clock allows it to use without a timestamp now."""
+def trusted_keys(cluster: Cluster, for_ms: int = 0) -> list[tuple[int, bytes]]:
+    """(store, key) of the leases that some worker's clock allows it to use without a timestamp, for `for_ms` from
+    now."""
     return [
         (store_id, key)
         for store_id, worker in _workers(cluster)
         for key, (_lease, until_ms) in worker.host.value_leases.items()
-        if cluster.nodes[store_id].clock.boot_ms() < until_ms
+        if cluster.nodes[store_id].clock.boot_ms() + for_ms < until_ms
     ]
 
 

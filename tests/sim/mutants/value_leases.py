@@ -1,6 +1,6 @@
 """Planted bugs of value leases: a definition can change while a worker still uses its lease without a timestamp."""
 
-from itertools import cycle
+from random import Random
 from typing import Any, Final
 from unittest.mock import patch
 
@@ -14,6 +14,8 @@ from nokv.workers.replica.replica import Replica
 from nokv.workers.state.pinned_locks import PinnedLocks
 from nokv.workers.transactions import value_leases
 from nokv.workers.transactions.value_leases import LEASE_MS, LEASE_MS_MAX, GrantedLeases, HeldLeases
+from tests.sim.faults import FAULTS, Undo
+from tests.sim.faults.value_leases import ASK_EVERY_US, definition_rushed, trusted_keys
 from tests.sim.mutants.kinds import Patches, mutant
 
 UNLOCKED: Final = "(?s).*Broken: the lease on .* has no lock"
@@ -95,15 +97,27 @@ def value_lease_counted_from_the_reply() -> Patches:
     return [patch.multiple(HeldLeases, receive=delayed, tick=patched)]
 
 
-@mutant(faults=RUSHED, workload="table", seconds=10, anomaly=UNLOCKED)
+@mutant(faults="definition-rushed", workload="table", seconds=8, anomaly=UNLOCKED)
 def renewal_shortens_a_value_lease() -> Patches:
     """The next lease covers only the timestamps that are left of the lease that it replaces, and not its real time."""
-    request, lock, receive = GrantedLeases.request, GrantedLeases._lock, HeldLeases.receive
-    durations = cycle((LEASE_MS_MAX, LEASE_MS))
+    request, pause, lock = GrantedLeases.request, GrantedLeases.pause_renewals, GrantedLeases._lock
+    receive = HeldLeases.receive
+    last_asked: dict[tuple[GrantedLeases, bytes], tuple[Replica, LeaseRequest]] = {}
 
-    def varying(self: GrantedLeases, replica: Replica, asked: LeaseRequest, now_ms: int) -> None:
-        """No bug: some workers are saturated, and ask for long leases."""
-        request(self, replica, replace(asked, duration_ms=next(durations)), now_ms)
+    def longest(self: GrantedLeases, replica: Replica, asked: LeaseRequest, now_ms: int) -> None:
+        """No bug: the workers are saturated, and ask for long leases."""
+        last_asked[self, asked.key] = replica, asked
+        request(self, replica, replace(asked, duration_ms=LEASE_MS_MAX), now_ms)
+
+    def overtaken(self: GrantedLeases, footprint: Any, now_ms: int) -> Any:
+        """No bug: a request for a short lease overtakes the writer, and gets a new lock."""
+        for key, grant in self.grants.items():
+            replica, asked = last_asked[self, key]
+            if grant.ends_ms > now_ms + LEASE_MS and replica.leads and now_ms - grant.proposed_ms > SLOW_REPLY_MS:
+                grant.askers = [asked]
+                grant.proposed_ms = now_ms
+                self._propose(replica, key, grant, LEASE_MS)
+        return pause(self, footprint, now_ms)
 
     def losing(self: HeldLeases, reply: LeaseReply, now_ms: int) -> None:
         """No bug: the replies with short leases are lost."""
@@ -114,4 +128,27 @@ def renewal_shortens_a_value_lease() -> Patches:
         with patch.object(PinnedLocks, "left_ms", lambda *_given: 0):
             return lock(*given)
 
-    return [patch.multiple(GrantedLeases, request=varying, _lock=patched), patch.object(HeldLeases, "receive", losing)]
+    granting = patch.multiple(GrantedLeases, request=longest, pause_renewals=overtaken, _lock=patched)
+    faults = patch.dict(FAULTS, {"definition-rushed": replace(FAULTS["definition-rushed"], begin=_rush_a_new_lease)})
+    return [granting, patch.object(HeldLeases, "receive", losing), faults]
+
+
+def _rush_a_new_lease(cluster: Any, rng: Random) -> Undo:
+    """No bug: the fault waits until a worker trusts a lease for much longer than a short lease lasts."""
+    undos: list[Undo | None] = []
+
+    def look() -> None:
+        if undos:
+            return
+        if trusted_keys(cluster, for_ms=2 * LEASE_MS):
+            undos.append(definition_rushed(cluster, rng))
+        else:
+            cluster.loop.after(ASK_EVERY_US, look)
+
+    def repair() -> None:
+        for undo in filter(None, undos):
+            undo()
+        undos.append(None)
+
+    look()
+    return repair

@@ -9,6 +9,7 @@ from itertools import count
 import pytest
 from msgspec.structs import replace
 
+from nokv.client import outcome
 from nokv.client.limits import Limits
 from nokv.client.outcome import Outcome
 from nokv.client.transactions.precedence import Precedence
@@ -142,6 +143,7 @@ def plant(bug: str, patch: pytest.MonkeyPatch) -> None:
             patch.setitem(TRANSITIONS[Phase.COMMIT_SENT], Trigger.LOST, Phase.COMMIT)
         case "a lost last request is rolled back":
             patch.setitem(TRANSITIONS[Phase.ONE_PHASE], Trigger.STOPPED, Phase.ROLLBACK_PRIMARY)
+            patch.setitem(outcome.TRANSITIONS[Outcome.UNKNOWN], outcome.Event.WITHDRAWN, Outcome.NOT_APPLIED)
         case "the prewrites do not raise the timestamp":
             patch.setattr(CommitMachine, "last_request", lambda *given: replace(last_request(*given), min_commit_ts=0))
         case "the commit precedes a prewrite":
